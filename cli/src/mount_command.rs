@@ -34,7 +34,7 @@ pub(crate) struct MountCommand {
     client: ClientArguments,
     /// Options, separated by commas: ro, timeout=SECONDS (calls fail with ETIMEDOUT instead of waiting),
     /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, cache=strict|full (full defers writes as a local disk does;
-    /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, write_through, noallow_other,
+    /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, write_through[=always], noallow_other,
     /// allow_other, errors=remount-ro|continue (after a loss of deferred work; the default refuses changes until
     /// 'zabfs resume'), rescue_dir=/PATH (where that work is saved), fuseblk, nofuseblk (whether sync and umount wait;
     /// default: see 'zabfs config get fuseblk'), relatime (reads update access times), bg (mounts although the cluster does not
@@ -109,6 +109,7 @@ impl MountCommand {
         (run.resolver, run.cache) = (client.resolver, remainder.cache);
         (run.rescue_dir, run.fuseblk) = (remainder.rescue_dir, remainder.fuseblk);
         (run.private_names, run.async_dio) = (remainder.private_names, remainder.async_dio);
+        run.always_writes_through = remainder.always_writes_through;
         if let Some(dir) = dir.as_ref().filter(|_| self.foreground || daemon::is_child()) {
             upkeep::start(dir, upkeep::MOUNT_INTERVAL);
         }

@@ -6,7 +6,7 @@
 
 use crate::connection::{self, Connection};
 use crate::early_mount::EarlyMount;
-use crate::fs::{Behavior, FsConfig, PAGES_PATIENCE, ZabFs};
+use crate::fs::{Behavior, FsConfig, PAGES_PATIENCE, WriteThroughScope, ZabFs};
 use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
 use crate::meta::MetaConfig;
@@ -113,6 +113,8 @@ pub struct RunOptions {
     pub private_names: bool,
     /// Whether one thread's asynchronous calls run in parallel. `None` allows it where io_uring keeps its positions then.
     pub async_dio: Option<bool>,
+    /// `-o write_through=always`: descriptors for reading and writing use the page cache whoever opens them, in both cache modes.
+    pub always_writes_through: bool,
 }
 
 /// As [`run`], with further settings.
@@ -268,6 +270,9 @@ impl Session {
         };
         let fs = ZabFs::new(meta, connection.data.clone(), fs_config, waiting.clone());
         fs.set_cache_options(&cache);
+        if options.always_writes_through {
+            fs.set_write_through(WriteThroughScope::All);
+        }
         if let Some(path) = in_snapshot
             && let Err(errno) = fs.enter_snapshot(path).await
         {

@@ -67,7 +67,7 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through, async_dio, nosnapdir, private_names, allow_other, noallow_other, \
+         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through[=always], async_dio, nosnapdir, private_names, allow_other, noallow_other, \
          errors=remount-ro|continue, rescue_dir=/PATH, fuseblk, nofuseblk, fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
@@ -186,6 +186,8 @@ pub struct Remainder {
     pub private_names: bool,
     /// For [`RunOptions`](crate::mount::RunOptions).
     pub async_dio: Option<bool>,
+    /// For [`RunOptions`](crate::mount::RunOptions).
+    pub always_writes_through: bool,
 }
 
 /// Whether a mount may defer work (`docs/use/CACHING.md`).
@@ -282,7 +284,10 @@ impl CacheOptions {
                 self.mode =
                     Some(mode.ok_or_else(|| OptionError::Value { option: option.to_owned(), wanted })?);
             }
-            ("write_through", None) => self.write_through = true,
+            ("write_through", None | Some("always")) => self.write_through = true,
+            ("write_through", _) => {
+                return Err(OptionError::Value { option: option.to_owned(), wanted: "always, or no value" });
+            }
             ("nowrite_through", None) => self.write_through = false,
             ("snapdir", None) => self.hides_snapshots = false,
             ("nosnapdir", None) => self.hides_snapshots = true,
@@ -374,6 +379,9 @@ impl<'a> OptionList<'a> {
         config: &mut MountConfig,
         remainder: &mut Remainder,
     ) -> Result<(), OptionError> {
+        if let "write_through" | "write_through=always" | "nowrite_through" = option {
+            remainder.always_writes_through = option == "write_through=always";
+        }
         if remainder.cache.apply(option)? {
             return Ok(());
         }

@@ -5,7 +5,7 @@
 
 use crate::client::Client;
 use crate::connection;
-use crate::fs::{FsConfig, ZabFs};
+use crate::fs::{FsConfig, WriteThroughScope, ZabFs};
 use crate::fuse::notify::Known;
 use crate::fuse::{Filesystem, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::{MetaClient, MetaConfig};
@@ -233,5 +233,5 @@ pub async fn serve(fs: Rc<ZabFs>, header: RequestHeader, operation: Operation, o
 
 /// Switches `-o write_through` for the descriptors that are opened from now on.
 pub fn set_write_through(fs: &ZabFs, is_on: bool) {
-    fs.set_write_through(is_on);
+    fs.set_write_through(if is_on { WriteThroughScope::Suitable } else { WriteThroughScope::None });
 }

@@ -8,7 +8,6 @@ import multiprocessing
 import os
 import sqlite3
 import subprocess
-from pathlib import Path
 
 from scenario import Actor, expect, in_parallel, main, named_lock, outcome, sized
 
@@ -147,7 +146,6 @@ def a_mapping_larger_than_the_baselines_loses_nothing(a, b):
             os.pwrite(there, b"W", offset + 1)
         else:
             expect(view[offset], ord("."), "a byte")
-    # Only an eviction can have dropped the first page.
     expect(view[1], ord("W"), "the page that was read first")
     for offset in range(0, size, step):
         view[offset + 2] = ord("2")
@@ -228,13 +226,6 @@ def only_shared_memory_is_kept_to_one_mount(a, b):
             expect(outcome(fcntl.flock, there, fcntl.LOCK_EX), "ok", f"flock on {name}")
             fcntl.lockf(here, fcntl.LOCK_UN)
             expect(outcome(fcntl.lockf, there, fcntl.LOCK_EX | fcntl.LOCK_NB), "ok", f"{name} after the unlock")
-
-
-def other_files_cannot_be_mapped_on_an_old_kernel(a, _):
-    (a / "file").write_bytes(b".")
-    expect(outcome(mapped, a / "file"), "ENODEV", "MAP_SHARED")
-    status = Path(a.parent / ".zabfs/status").read_text()
-    expect("MAP_SHARED fails with ENODEV" in status and "FUSE_DIRECT_IO_ALLOW_MMAP" in status, True, status)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,8 @@
 //! another. A weaker mode counts from when it is sent, a stronger one from its answer.
 //!
 //! A downgrade waits only for writes in several parts, so data servers that are down block no other session's `stat`: the
-//! other writes in flight commit by themselves. A return waits for all users.
+//! other writes in flight commit by themselves. A return waits for all users. Both wait for [`Need::Pages`], and meanwhile
+//! admit every other user: the pages have to be written.
 
 use protocol::lease::{Appended, LeaseChange, RESERVATION_BYTES, WriteMode};
 use protocol::{Errno, InodeId};
@@ -45,6 +46,8 @@ pub(crate) enum Need {
     Extend,
     /// Several parts, of which readers must see all or none.
     Whole,
+    /// The kernel may have stores that other sessions must see. This user stays until it is [unwanted](WriteLease::wants_pages).
+    Pages,
 }
 
 impl Need {
@@ -53,7 +56,7 @@ impl Need {
             Self::Truncate => WriteMode::None,
             Self::Overwrite => WriteMode::Shared,
             Self::Read | Self::Append | Self::Extend => WriteMode::Extending,
-            Self::Whole => WriteMode::Exclusive,
+            Self::Whole | Self::Pages => WriteMode::Exclusive,
         }
     }
 
@@ -191,6 +194,22 @@ impl WriteLease {
         self.users.values().any(|(need, at)| *at == stage && is_meant(*need))
     }
 
+    fn has_pages(&self) -> bool {
+        self.has(Stage::Active, |need| need == Need::Pages)
+    }
+
+    /// Whether a user with [`Need::Pages`] has to write them back and leave.
+    pub(crate) fn wants_pages(&self, user: u64) -> bool {
+        self.must_downgrade || self.must_return || self.admission(user) != Some(Ok(()))
+    }
+
+    /// The lease ends without waiting for the pages.
+    fn abandon_pages(&mut self) {
+        for (_, stage) in self.users.values_mut().filter(|user| **user == (Need::Pages, Stage::Active)) {
+            *stage = Stage::Failed(Errno::ESTALE);
+        }
+    }
+
     /// A user arrives. It may begin once [`admission`](Self::admission) says so, and must [`leave`](Self::leave).
     pub(crate) fn enter(&mut self, now: Duration, need: Need) -> u64 {
         self.next_user += 1;
@@ -210,7 +229,7 @@ impl WriteLease {
 
     pub(crate) fn leave(&mut self, now: Duration, user: u64) {
         if let Some((need, Stage::Active)) =
-            self.users.remove(&user).filter(|(need, _)| *need != Need::Truncate)
+            self.users.remove(&user).filter(|(need, _)| !matches!(need, Need::Truncate | Need::Pages))
         {
             (self.used_at, self.last_need) = (now, need);
         }
@@ -218,13 +237,15 @@ impl WriteLease {
 
     /// Those that a new grant was for begin even if it is recalled already, or nobody might ever write.
     fn admit(&mut self, now: Duration, is_new_grant: bool) {
-        let is_recalled = self.must_return && !is_new_grant && now >= self.granted_at + TENURE_MIN;
+        let is_kept = is_new_grant || self.has_pages();
+        let is_recalled = self.must_return && !is_kept && now >= self.granted_at + TENURE_MIN;
         let is_draining = self.must_discard || is_recalled;
         let is_settled = self.deferred.committed == self.deferred.written;
         for (need, stage) in self.users.values_mut().filter(|(_, stage)| *stage == Stage::Waiting) {
             let may_begin = match *need {
                 Need::Truncate => is_settled,
-                Need::Whole => !is_draining && (is_new_grant || !self.must_downgrade),
+                Need::Whole => !is_draining && (is_kept || !self.must_downgrade),
+                Need::Pages => !is_draining && (is_new_grant || !self.must_downgrade && !self.must_return),
                 _ => !is_draining,
             };
             if may_begin && need.mode() <= self.mode && !(need.excludes_reservation() && self.is_reserved) {
@@ -292,6 +313,8 @@ impl WriteLease {
     /// An active user may have left bytes past the committed size: the lease is returned, and they are cut.
     pub(crate) fn discard(&mut self) {
         self.must_discard = self.mode >= WriteMode::Extending;
+        // Their write-backs wait for that user, and it for the return.
+        self.abandon_pages();
     }
 
     /// The session is lost. The leader commits times and measures the size by itself.
@@ -307,6 +330,7 @@ impl WriteLease {
 
     fn lower(&mut self, mode: WriteMode) {
         if mode < self.mode {
+            self.abandon_pages();
             self.tenure += 1;
             (self.mode, self.reach) = (mode, 0);
         }
@@ -357,7 +381,7 @@ impl WriteLease {
             change.discard = self.must_discard;
             return Some(change);
         }
-        (self.must_downgrade && !self.has(Stage::Active, |need| need == Need::Whole)).then(|| {
+        (self.must_downgrade && !self.has(Stage::Active, |need| need >= Need::Whole)).then(|| {
             let extends = self.must_discard
                 || self.last_need > Need::Overwrite
                 || self.has(Stage::Active, |need| need > Need::Overwrite);

@@ -178,3 +178,33 @@ fn a_lost_session_fails_waiters_and_ends_what_was_deferred() {
     assert_eq!((rig.lease.mode(), rig.lease.admission(waiter)), (WriteMode::None, Some(Err(Errno::EIO))));
     assert!(rig.lease.is_committed(writes) && rig.lease.size(100) == 100);
 }
+
+#[test]
+fn a_recall_waits_for_pages_and_lets_them_be_written() {
+    for recall in [Recall::Downgrade, Recall::Return] {
+        let (mut rig, pages) = Rig::exclusive(Need::Pages);
+        rig.now += 2 * IDLE_MAX;
+        assert!(rig.is_quiet() && !rig.lease.wants_pages(pages), "it is not idle");
+        rig.lease.recall(recall);
+        assert!(rig.is_quiet() && rig.lease.wants_pages(pages));
+        for need in [Need::Overwrite, Need::Whole] {
+            let write_back = rig.enter(need);
+            assert_eq!(rig.lease.admission(write_back), Some(Ok(())));
+            rig.leave(write_back);
+        }
+        rig.leave(pages);
+        let next = rig.enter(Need::Pages);
+        assert_eq!(rig.lease.admission(next), None, "the other session comes first");
+        assert_ne!(rig.exchange().mode, Exclusive);
+        assert_eq!(rig.exchange().mode, Exclusive);
+        assert!(!rig.lease.wants_pages(next));
+    }
+}
+
+#[test]
+fn a_failed_extension_does_not_wait_for_pages() {
+    let (mut rig, pages) = Rig::exclusive(Need::Pages);
+    rig.lease.discard();
+    assert!(rig.lease.wants_pages(pages));
+    assert!(rig.exchange().discard);
+}

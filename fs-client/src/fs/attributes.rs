@@ -1,6 +1,6 @@
 //! Attributes of inodes and of the whole file system.
 
-use super::kernel::pages::WHOLE_FILE;
+use super::kernel::pages::Flush;
 use super::kernel::permissions::{Need, Right};
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::operation::{SetAttr, TimeOrNow};
@@ -122,7 +122,7 @@ impl ZabFs {
         let size = change.size;
         let _truncating = size.map(|_| self.pages.truncations.begin(node, request.pid));
         if size.is_none() && change.mtime.is_some() {
-            self.fetch_mapped_pages(node, caller).await?;
+            self.fetch_mapped_pages(request, caller).await?;
         }
         if let Some(size) = size {
             self.admit_size(node, size, caller).await?;
@@ -150,19 +150,19 @@ impl ZabFs {
     /// set now.
     pub(super) async fn fetch_mapped_pages(
         self: &Rc<Self>,
-        node: u64,
+        request: RequestHeader,
         caller: &Interrupt,
     ) -> Result<(), Errno> {
-        let Some(node) = self.pages.find(self.inode(node)).filter(|node| node.cached_pages.are_there())
-        else {
+        let Some(node) = self.pages.find(self.inode(request.node)).filter(|node| node.may_be_dirty()) else {
             return Ok(());
         };
-        self.refresh_pages(&node, WHOLE_FILE, caller).await;
-        if node.mappers.get() > 0 && !caller.is_abandoned() {
-            self.settle_invalidated(&node).await;
+        let nodes = [node];
+        tokio::select! {
+            biased;
+            () = Flush::new(self).by(request.pid).run(&nodes) => Ok(()),
+            // Whoever is gone waits for nothing: what comes later, and these pages, would wait for him.
+            () = caller.abandoned() => Err(Errno::EINTR),
         }
-        // Whoever is gone waits for nothing: what comes later, and these pages, would wait for him.
-        if caller.is_abandoned() { Err(Errno::EINTR) } else { Ok(()) }
     }
 
     pub(crate) async fn statfs(&self, at: InodeId) -> Answer {

@@ -1,7 +1,7 @@
 //! Reading and changing the bytes of open files, in order with the pages that the kernel caches.
 
 use super::handles::Handle;
-use super::kernel::pages::WHOLE_FILE;
+use super::kernel::pages::{DirectChange, WHOLE_FILE};
 use super::{Answer, ZabFs};
 use crate::engine::{self, Allocation, CopyRange, Position};
 use crate::fuse::operation::Write;
@@ -75,19 +75,23 @@ impl ZabFs {
         let has = |flag: i32| write.flags as i32 & flag != 0;
         let (appends, is_cached) = (has(libc::O_APPEND), file.is_cached.get());
         self.engine.contents.check_change(&file.open, appends).await?;
-        if is_cached {
+        file.has_written.set(true);
+        let direct = if is_cached {
             self.note_write_through(&file.pages, write.offset, &write.data);
-        }
+            None
+        } else {
+            // The kernel may be wrong about where an append goes.
+            let end = if appends { u64::MAX } else { write.offset.saturating_add(length.into()) };
+            Some(DirectChange::begin(self, &file.pages, write.offset..end, caller).await)
+        };
         self.outlast_changes(node).await;
         let position = if appends { Position::End } else { Position::At(write.offset) };
         let may_buffer = (!is_cached || file.writes_through.get()) && !has(libc::O_DIRECT | libc::O_DSYNC);
         let asked =
             engine::Write { position, data: write.data, kill_privileges: write.kill_suid_gid, may_buffer };
         let written = self.engine.contents.write(change, &file.open, asked).await;
-        if !is_cached {
-            // The kernel may be wrong about where an append went.
-            let end = if appends { u64::MAX } else { write.offset.saturating_add(length.into()) };
-            self.refresh_pages(&file.pages, write.offset..end, caller).await;
+        if let Some(direct) = direct {
+            direct.finish(caller).await;
         }
         written?;
         if has(libc::O_DSYNC) {
@@ -108,19 +112,25 @@ impl ZabFs {
         let (change, allocation) = (self.engine.begin(caller)?, allocation(mode)?);
         self.outlast_changes(request.node).await;
         let (file, keeps) = (self.handles.file(handle)?, || keeps_set_id(request));
+        // The kernel zeroes parts of pages in place, and their baselines would not know.
+        let direct = match allocation.zero {
+            true => Some(
+                DirectChange::begin(self, &file.pages, offset..offset.saturating_add(length), caller).await,
+            ),
+            false => None,
+        };
         let allocating =
             self.engine.contents.allocate(change, &file.open, (offset, length), allocation, keeps);
         let allocated = file.pages.resize(allocating).await;
-        if allocation.zero {
-            // The kernel zeroes parts of pages in place, and their baselines would not know.
-            self.refresh_pages(&file.pages, offset..offset.saturating_add(length), caller).await;
+        if let Some(direct) = direct {
+            direct.finish(caller).await;
         }
         allocated.map(|()| Reply::Done)
     }
 
     pub(super) async fn seek(
         self: &Rc<Self>,
-        node: u64,
+        request: RequestHeader,
         handle: u64,
         (offset, whence): (u64, u32),
         caller: &Interrupt,
@@ -131,9 +141,7 @@ impl ZabFs {
             _ => return Err(Errno::EINVAL),
         };
         let file = self.handles.file(handle)?;
-        if file.pages.mappers.get() > 0 {
-            self.fetch_mapped_pages(node, caller).await?;
-        }
+        self.fetch_mapped_pages(request, caller).await?;
         self.engine.contents.seek(&file.open, offset, wants_data).await.map(Reply::Seek)
     }
 
@@ -164,10 +172,12 @@ impl ZabFs {
             kill_privileges: request.uid != 0,
             may_buffer: !target.is_cached.get() && target.flags & libc::O_DIRECT == 0,
         };
+        let range = to.offset..to.offset.saturating_add(asked.length);
+        let direct = DirectChange::begin(self, &target.pages, range, caller).await;
         let copied =
             target.pages.resize(self.engine.contents.copy(change, asked, || keeps_set_id(request))).await?;
         if copied > 0 {
-            self.refresh_pages(&target.pages, to.offset..to.offset + copied, caller).await;
+            direct.up_to(to.offset + copied).finish(caller).await;
             if target.flags & libc::O_DSYNC != 0 {
                 self.engine.files.sync_change(change, &target.open).await?;
             }

@@ -83,7 +83,7 @@ impl ZabFs {
             };
         }
         // What was written before must not be refused later.
-        self.fetch_mapped_pages(node, caller).await?;
+        self.fetch_mapped_pages(request, caller).await?;
         self.outlast_changes(node).await;
         self.engine.namespace.set_flags(change, self.inode(node), flags).await
     }

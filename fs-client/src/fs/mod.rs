@@ -39,7 +39,7 @@ mod xattrs;
 pub(crate) use fenced::ViewId;
 pub(crate) use handles::{FileHandle, Handle};
 pub(crate) use kernel::fence::Loss;
-pub(crate) use kernel::pages::PAGES_PATIENCE;
+pub(crate) use kernel::pages::{PAGES_PATIENCE, WriteThroughScope};
 pub(crate) use syncfs::PATIENCE as SYNC_PATIENCE;
 
 use crate::backoff::Backoff;
@@ -59,7 +59,7 @@ use handles::Handles;
 use kernel::Kernel;
 use kernel::fence::{Effect, Fence};
 use kernel::names::{Named, Names};
-use kernel::pages::{PageCache, WriteThrough};
+use kernel::pages::{Flush, PageCache, WriteThrough};
 pub(crate) use kernel::permissions::Right;
 use kernel::permissions::{reads_acl, sizing_of};
 use open::Opening;
@@ -167,14 +167,16 @@ impl ZabFs {
     /// Applies a mount's cache options; to be called before it serves.
     pub fn set_cache_options(&self, options: &CacheOptions) {
         self.engine.set_cache_options(options);
-        self.set_write_through(options.write_through);
+        if options.write_through {
+            self.set_write_through(WriteThroughScope::Suitable);
+        }
         if !options.kernel {
             self.names.lending.switch_off();
         }
     }
 
-    pub(crate) fn set_write_through(&self, is_on: bool) {
-        self.pages.writes_through.set(is_on);
+    pub(crate) fn set_write_through(&self, scope: WriteThroughScope) {
+        self.pages.writes_through.set(scope);
     }
 
     pub(crate) fn set_behavior(&self, behavior: Behavior) {
@@ -269,6 +271,8 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Answer {
         self.note_call(request, &operation);
+        let is_direct_read = matches!(operation, Operation::Read { lock_owner: Some(_), .. });
+        let _pinning = is_direct_read.then(|| self.pages.note_direct_read(request.pid));
         if !self.kernel.callers().sees_threads(request.pid) {
             interrupt.note_unseen();
         }
@@ -485,7 +489,7 @@ impl ZabFs {
                 Box::pin(self.ioctl(request, command, (&input, output_size), &interrupt)).await
             }
             Operation::Seek { handle, offset, whence } => {
-                Box::pin(self.seek(node, handle, (offset, whence), &interrupt)).await
+                Box::pin(self.seek(request, handle, (offset, whence), &interrupt)).await
             }
             Operation::CopyFileRange {
                 handle,
@@ -520,6 +524,9 @@ impl Filesystem for ZabFs {
         operation: Operation,
         interrupt: Interrupt,
     ) -> Reply {
+        if let Some(reply) = Flush::answer(&self, request, &operation) {
+            return reply;
+        }
         let (sizing, is_acl, caller) = (sizing_of(&operation), reads_acl(&operation), interrupt.clone());
         let through = WriteThrough::of(&self, &operation);
         let answer = self.clone().answer(request, operation, interrupt).await;

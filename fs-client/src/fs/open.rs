@@ -3,12 +3,12 @@
 use super::handles::{DirectoryHandle, FileHandle, Handle};
 use super::kernel::pages::{FilePages, WHOLE_FILE, WriteThrough};
 use super::kernel::permissions::{Need, Right};
-use super::{Answer, ZabFs};
+use super::{Answer, WriteThroughScope, ZabFs};
 use crate::engine::{Change, NewInode, OpenFile, OpenMode, Release};
 use crate::fuse::abi::fopen;
 use crate::fuse::{Interrupt, Opened, Reply, RequestHeader};
 use protocol::handle::Purpose;
-use protocol::{Attr, EntryName, Errno, FileKind};
+use protocol::{Attr, EntryName, Errno, FileKind, InodeId};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -100,6 +100,7 @@ impl ZabFs {
         if truncates {
             self.sizes().note_cut(node, 0);
         }
+        let keeps_mapped = !truncates && self.has_mapped_pages(file.inode());
         let mut opened = self.register(opening, file.clone());
         if opened.flags & fopen::KEEP_CACHE == 0 && !opening.has(libc::O_DIRECT) {
             self.engine.contents.expect_read(&file);
@@ -109,11 +110,24 @@ impl ZabFs {
         {
             opened.flags &= !fopen::KEEP_CACHE;
         }
+        if keeps_mapped && self.has_mapped_pages(file.inode()) {
+            opened.flags |= fopen::KEEP_CACHE;
+            // The kernel drops them when a direct descriptor is mapped.
+            if opened.flags & fopen::DIRECT_IO == 0 {
+                self.handles.file(opened.handle)?.opened_at_fill.set(0);
+            }
+        }
         if opened.flags & fopen::DIRECT_IO == 0 {
             let (pages, keeps_pages) = (self.pages.get(file.inode()), opened.flags & fopen::KEEP_CACHE != 0);
             self.note_cached_open(&pages, keeps_pages).await;
         }
         Ok(opened)
+    }
+
+    /// Whether a program may be storing into pages of the file that are current. An `open` has to leave them.
+    fn has_mapped_pages(&self, inode: InodeId) -> bool {
+        self.pages.find(inode).is_some_and(|node| node.may_be_dirty() && self.is_current(&node))
+            && !self.handles.has_lost_locks(inode)
     }
 
     pub(super) async fn create(
@@ -224,29 +238,41 @@ impl ZabFs {
         Opened { handle: number, flags }
     }
 
-    /// With `cache=full`, a read-only descriptor of a file that nobody is changing uses the page cache.
+    /// The flags of a read-only descriptor, if it uses the page cache.
     fn page_cache_flags(&self, file: &FileHandle) -> Option<u32> {
+        let node = &file.pages;
+        if file.open.may_write() || file.flags & libc::O_TRUNC != 0 {
+            return None;
+        }
+        // No other descriptor can be mapped there.
+        let is_forced = self.kernel.limitations().no_shared_mappings
+            && (!self.names.lending.is_off() || self.pages.writes_through.get() == WriteThroughScope::All);
+        if !is_forced && !self.suits_page_cache(file) {
+            return None;
+        }
+        let keeps = self.meta.keep_pages(node.inode).or(is_forced.then_some(false))?;
+        let keeps = keeps && !node.cached_pages.are_stale();
+        if keeps {
+            self.note_fill(node);
+        }
+        Some(if keeps { fopen::KEEP_CACHE } else { 0 })
+    }
+
+    /// With `cache=full`, the page cache suits a read-only descriptor of a file that nobody is changing.
+    fn suits_page_cache(&self, file: &FileHandle) -> bool {
         let node = &file.pages;
         if !self.meta.writes_behind()
             || self.names.lending.is_off()
-            || file.open.may_write()
-            || file.flags & (libc::O_DIRECT | libc::O_TRUNC) != 0
+            || file.flags & libc::O_DIRECT != 0
             || !file.is_seen.get()
         {
-            return None;
+            return false;
         }
         let given = self.bounds(self.node_id(node.inode)).unwrap_or_default();
         // A small file that was resized is likely to be again, and then every cached read would need a correction. Beside a
         // writer it would wait for its turn.
         let is_slow = self.engine.files.was_inline(node.inode) && given.was_resized || node.writers.get() > 0;
-        if given.has_unseen_user || is_slow && !self.kernel.limitations().no_shared_mappings {
-            return None;
-        }
-        let keeps = self.meta.keep_pages(node.inode)? && !node.cached_pages.are_stale();
-        if keeps {
-            self.note_fill(node);
-        }
-        Some(if keeps { fopen::KEEP_CACHE } else { 0 })
+        !given.has_unseen_user && !is_slow
     }
 
     pub(super) fn opendir(&self, node: u64, flags: u32) -> Reply {
@@ -265,6 +291,7 @@ impl ZabFs {
             self.unlock_behind(&file.pages, release, &file.users.get());
         }
         self.send_gathered(&file.pages);
+        WriteThrough::advise(self, &file);
         for pages in [&file.pages].into_iter().chain(file.view_pages.get()) {
             file.count(pages, -1);
             if file.open.may_write() && pages.writers.get() == 0 {

@@ -29,7 +29,7 @@ impl ZabFs {
         };
         if name == Namespace::CAPABILITY_XATTR {
             // The commit of an earlier write would take it away again.
-            self.fetch_mapped_pages(node, caller).await?;
+            self.fetch_mapped_pages(request, caller).await?;
             self.outlast_changes(node).await;
         }
         let (namespace, inode) = (&self.engine.namespace, self.inode(node));

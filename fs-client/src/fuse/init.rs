@@ -118,6 +118,8 @@ const WITHOUT: &str = "ZABFS_FUSE_WITHOUT";
 pub(crate) struct Limitations {
     /// `MAP_SHARED` fails on descriptors that bypass the page cache.
     pub(crate) no_shared_mappings: bool,
+    /// Pages are written back from copies, so `munmap` and exit do not wait for the mount.
+    pub(crate) copies_pages: bool,
     /// Most pages in one request, if that is fewer than [`IO_PAGES_MAX`].
     pub(crate) request_pages: Option<u16>,
     /// Capabilities that were asked for and not granted.
@@ -139,6 +141,8 @@ impl Limitations {
         let pages = if granted.granted.contains(InitFlags::FUSE_MAX_PAGES) { limit } else { 32 };
         Self {
             no_shared_mappings: !granted.granted.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP),
+            // Linux 6.16 did away with the copies. A kernel that lacks a capability is older, whatever it is made to say.
+            copies_pages: granted.version < (7, 44) || !granted.missing().is_empty(),
             request_pages: Some(pages).filter(|pages| *pages < IO_PAGES_MAX),
             missing: granted.missing().bits(),
             forwards_sync: granted.granted.contains(HAS_SYNCFS) || (is_block && granted.version >= (7, 45)),
@@ -168,7 +172,8 @@ impl Limitations {
 
     /// A sentence for each limit that programs may meet.
     pub(super) fn limits(&self) -> Vec<String> {
-        let mappings = "MAP_SHARED fails with ENODEV, except on the files of SQLite's WAL mode and LMDB (needs Linux 6.6)";
+        let mappings = "MAP_SHARED fails with ENODEV on descriptors that may write, except for SQLite's WAL mode and LMDB \
+                        (needs Linux 6.6, or -o write_through=always)";
         let splits = |pages| {
             format!(
                 "a read or write is split and not atomic if its buffers touch more than {pages} pages, or it has more segments \

@@ -20,8 +20,6 @@ use tokio::time::{sleep, timeout};
 
 /// How often the cache is trimmed, and the clocks are checked for a suspension.
 const MAINTAIN_EVERY: Duration = Duration::from_millis(100);
-/// How long a recall waits for cached pages to be dropped.
-const PAGES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Entries that one round of maintenance makes room for.
 const EVICTIONS_PER_ROUND: usize = 1024;
 
@@ -41,7 +39,7 @@ pub(crate) trait CacheObserver {
     /// Drops a file's pages, in the background.
     fn drop_pages(self: Rc<Self>, inode: InodeId);
 
-    /// Resolves when the pages that are being dropped are gone.
+    /// Resolves when the pages that are being dropped no longer hold up their recall.
     fn pages_dropped(self: Rc<Self>, inode: InodeId) -> Pin<Box<dyn Future<Output = ()>>>;
 
     /// Whether a mapping may have stored into the pages, so that dropping them writes them back.
@@ -266,11 +264,7 @@ impl MetaClient {
     async fn clear_observer(&self, observer: Rc<dyn CacheObserver>, inode: InodeId, recalled: Recalled) {
         if recalled.pages {
             observer.clone().drop_pages(inode);
-            if self.writes_behind() {
-                // The kernel discards the reply to a GETATTR that an invalidation overtakes, and a cached read would go on
-                // with the old size. One that lasts longer has begun, which is all that counts.
-                let _ = timeout(PAGES_TIMEOUT, observer.clone().pages_dropped(inode)).await;
-            }
+            observer.clone().pages_dropped(inode).await;
         }
         if let Some(until) = recalled.attributes {
             insist_on_drop(&*observer, inode, until).await;

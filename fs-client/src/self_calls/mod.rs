@@ -1,4 +1,5 @@
-//! [`SelfCalls`]: the mount's calls on its own files, which have the kernel ask for their attributes or take their locks.
+//! [`SelfCalls`]: the mount's calls on its own files, which have the kernel ask for their attributes, take their locks or
+//! write their pages back.
 //!
 //! | way | what it needs |
 //! |---|---|
@@ -16,7 +17,7 @@ mod uring;
 
 pub use syscalls::KNOCK;
 pub(crate) use syscalls::{HANDLE_IOCTL, correct_permissions};
-pub(crate) use threads::{own, spawn_apart};
+pub(crate) use threads::{is_flushing, own, spawn_apart};
 
 use crate::callers::{Callers, Device, SEARCH_TIMEOUT, files};
 use crate::fuse::watchdog::Watchdog;
@@ -245,6 +246,13 @@ impl SelfCalls {
             Some(model) => model.knock(file.0).await,
             None => self.call_somehow(file, 0, Duration::MAX, knock).await.is_ok(),
         }
+    }
+
+    /// Has the kernel write back a file's dirty pages, and keep them. False if it cannot be made to. `caller` may be 0.
+    pub(crate) async fn flush(&self, file: File, caller: u32) -> bool {
+        // Another way would not help where this one finds the file.
+        let flush = |file| Some(syscalls::flush(file).is_some());
+        self.call_somehow(file, caller, LOOKUP_TIMEOUT, flush).await == Ok(true)
     }
 
     /// Tries each way until the call gives a result. `caller` may be 0, and `limit` is for the private name.

@@ -76,6 +76,25 @@ pub(super) fn knock(file: OwnedFd) -> bool {
         == Err(rustix::io::Errno::NODATA)
 }
 
+/// Has the kernel write back the file's dirty pages, and keep them. `None` if the file cannot be opened.
+pub(super) fn flush(path: OwnedFd) -> Option<()> {
+    let name = format!("/proc/thread-self/fd/{}", path.as_raw_fd());
+    // Without `O_NONBLOCK` it would wait for the holder of a lease, such as Samba.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = super::threads::flushing(|| openat(CWD, name, flags, Mode::empty())).ok()?;
+    let all =
+        libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    #[allow(unsafe_code, reason = "sync_file_range(2) has no safe wrapper in our dependencies")]
+    // SAFETY: it takes plain integers, and the descriptor is open.
+    let status = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, all) };
+    let is_refused = status != 0
+        && matches!(std::io::Error::last_os_error().raw_os_error(), Some(libc::ENOSYS | libc::EPERM));
+    // Before Linux 5.16, closing takes the inode's lock, which a caller who waits for this may hold.
+    let _ = std::thread::Builder::new().spawn(move || drop(file));
+    // A write-back that has failed is reported to the file's other descriptors.
+    (!is_refused).then_some(())
+}
+
 /// Whether this process may open files by their handles: it has `CAP_DAC_READ_SEARCH` outside any user namespace.
 pub(super) fn opens_by_handle() -> bool {
     const DAC_READ_SEARCH: u64 = 1 << 2;

@@ -1,6 +1,6 @@
 //! The threads that make the calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
@@ -46,6 +46,29 @@ pub(super) fn watched<T>(call: impl FnOnce() -> T) -> T {
     let result = call();
     asking().remove(thread);
     result
+}
+
+/// The threads of this process that have pages written back.
+static FLUSHING: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
+
+fn flushers() -> MutexGuard<'static, BTreeSet<u32>> {
+    FLUSHING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs a call during which [`is_flushing`] knows this thread.
+pub(super) fn flushing<T>(call: impl FnOnce() -> T) -> T {
+    #[allow(unsafe_code, reason = "gettid(2) has no safe wrapper in our dependencies")]
+    // SAFETY: it takes no argument, and cannot fail.
+    let thread = unsafe { libc::gettid() }.cast_unsigned();
+    flushers().insert(thread);
+    let result = call();
+    flushers().remove(&thread);
+    result
+}
+
+/// Whether a caller is in [`flushing`].
+pub(crate) fn is_flushing(caller: u32) -> bool {
+    flushers().contains(&caller)
 }
 
 /// The number in `/proc` of a caller that is in [`watched`].

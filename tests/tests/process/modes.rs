@@ -47,6 +47,7 @@ const SELECTION: &[(Mode, &str)] = &[
     (Mode::Full, "locks::flock_and_fcntl"),
     (Mode::Full, "programs::gcc"),
     (Mode::Full, "scenarios::a_mapping_writes_back"),
+    (Mode::Full, "scenarios::a_read_into_a_mapping"),
     (Mode::Full, "scenarios::linux_"),
     (Mode::Full, "suites::pjdfstest"),
     (Mode::Mixed, "coherence::mapped_pages"),

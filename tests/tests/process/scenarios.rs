@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use cluster_tests::harness::{MountCall, Server, Target, log_tails};
+use cluster_tests::harness::{MountCall, Server, Target, log_tails, wait_until};
 use cluster_tests::programs;
 
 use crate::Row;
@@ -16,6 +16,7 @@ use crate::scene::{PATIENCE, Scene, TestCluster};
 pub(crate) const TESTS: &[Row] = &[
     ("scenarios::a_mapping_writes_back_only_what_it_changed", (120, 120), differences),
     ("scenarios::mapped_pages_are_evicted_without_a_loss", (180, 180), eviction),
+    ("scenarios::a_read_into_a_mapping_keeps_its_bytes", (120, 120), pinned),
     ("scenarios::locks_are_points_of_coherence_for_mappings", (120, 120), coherence),
     ("scenarios::shared_memory_databases_run_on_one_mount_at_a_time", (120, 120), databases),
     ("scenarios::a_holder_whose_session_expired_is_fenced", (120, 120), expiry),
@@ -23,6 +24,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("scenarios::closes_appends_and_attributes_behave_as_on_a_disk", (120, 120), calls),
     ("scenarios::timeouts_and_kills_leave_nobody_waiting", (120, 120), waits),
     ("scenarios::an_old_kernel_runs_databases_and_keeps_submounts", (120, 120), old_kernel),
+    ("scenarios::an_old_kernel_maps_files_coherently", (120, 120), old_mappings),
     ("scenarios::the_kernel_caches_and_sees_every_change", (120, 120), caching),
     ("scenarios::a_silent_mount_delays_writers_until_its_horizon", (120, 120), horizons),
     ("scenarios::linux_acls_flags_and_access_times", (120, 120), protection),
@@ -41,7 +43,14 @@ fn differences(scene: &Scene) -> anyhow::Result<()> {
 }
 
 fn eviction(scene: &Scene) -> anyhow::Result<()> {
-    Stage::new(scene, None)?.play("mappings", "a_mapping_larger_than_the_baselines_loses_nothing", &[])
+    let stage = Stage::new(scene, None)?;
+    stage.play("mappings", "a_mapping_larger_than_the_baselines_loses_nothing", &[])?;
+    stage.play("pinned", "evicted_baselines_cost_no_bytes", &[&stage.first_mount()?])
+}
+
+fn pinned(scene: &Scene) -> anyhow::Result<()> {
+    let stage = Stage::new(scene, None)?;
+    stage.play("pinned", "only_another_mounts_change_disturbs_a_read", &[])
 }
 
 fn coherence(scene: &Scene) -> anyhow::Result<()> {
@@ -95,14 +104,36 @@ fn waits(scene: &Scene) -> anyhow::Result<()> {
     )
 }
 
-fn old_kernel(scene: &Scene) -> anyhow::Result<()> {
+/// Has the test's mounts do without what Linux 5.15 lacks.
+fn pretend_old_kernel() {
     #[allow(unsafe_code, reason = "the mounts inherit it")]
     // SAFETY: each test has a process of its own, which has started no thread yet.
     unsafe {
         std::env::set_var("ZABFS_FUSE_WITHOUT", "FUSE_DIRECT_IO_ALLOW_MMAP,FUSE_HAS_EXPIRE_ONLY");
     }
+}
+
+fn old_mappings(scene: &Scene) -> anyhow::Result<()> {
+    pretend_old_kernel();
     let stage = Stage::new(scene, None)?;
-    stage.play("mappings", "other_files_cannot_be_mapped_on_an_old_kernel", &[])?;
+    stage.play("old_kernels", "read_only_mappings_always_work", &[])?;
+    stage.play("old_kernels", "a_writable_mapping_is_refused", &[])?;
+    wait_until("a log names the option", Duration::from_secs(30) * PATIENCE, || {
+        let logs = log_tails(&stage.cluster.layout().logs(), 100);
+        if logs.contains("if its mmap failed with ENODEV") { Ok(()) } else { Err(logs) }
+    })?;
+    let always = |name| mount(scene, &stage.cluster, name, Some("write_through=always"));
+    let stage = Stage { mounts: [always("c")?, always("d")?], ..stage };
+    stage.play("old_kernels", "every_shared_mapping_works", &[])?;
+    stage.play("old_kernels", "another_mount_waits_for_stores", &["mapped"])?;
+    stage.play("pinned", "only_another_mounts_change_disturbs_a_read", &[])?;
+    stage.play("mappings", "two_mounts_store_to_alternate_bytes", &[])?;
+    stage.play("mappings", "a_counter_is_exact_under_every_kind_of_lock", &[])
+}
+
+fn old_kernel(scene: &Scene) -> anyhow::Result<()> {
+    pretend_old_kernel();
+    let stage = Stage::new(scene, None)?;
     stage.play("mappings", "sqlite_in_wal_mode_runs_on_one_mount_at_a_time", &[])?;
     stage.play("mappings", "lmdb_runs_on_one_mount_at_a_time", &["directory"])?;
     stage.play("caching", "a_file_that_moved_during_a_pause_opens", &[&stage.first_mount()?])?;

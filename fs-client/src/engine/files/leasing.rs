@@ -10,6 +10,7 @@ use protocol::lease::{Appended, LeaseChange, WriteMode};
 use protocol::qualifier::Qualifier;
 use protocol::{Errno, FileView, InodeId, Layout, MapEpoch};
 use std::cell::{Cell, Ref, RefCell};
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -185,6 +186,18 @@ impl Files {
         check().map(|()| using)
     }
 
+    /// Keeps the exclusive lease while `work` runs. That is given a future which resolves when it has to end.
+    pub(crate) async fn hold_for_pages<T>(
+        self: &Rc<Self>,
+        inode: InodeId,
+        work: impl AsyncFnOnce(Pin<&mut dyn Future<Output = ()>>) -> T,
+    ) -> Result<T, Errno> {
+        let node = self.nodes.get(inode);
+        let using = self.use_lease(&node, Need::Pages, self.meta.generation()).await?;
+        let recalled = pin!(node.lease.wait_for(|core| core.wants_pages(using.user).then_some(())));
+        Ok(work(recalled).await)
+    }
+
     /// As [`use_lease`](Self::use_lease) for a need that includes the size, with the current view. Under the exclusive gate.
     pub(in crate::engine) async fn use_size<'a>(
         self: &Rc<Self>,
@@ -255,6 +268,7 @@ impl Files {
     pub(in crate::engine) fn recall_lease(self: &Rc<Self>, inode: InodeId, recall: Recall) {
         let node = self.nodes.get(inode);
         node.lease.change(|core, _| core.recall(recall));
+        node.lease.progress.notify_waiters();
         self.drive_lease(&node);
     }
 

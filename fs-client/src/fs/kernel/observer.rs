@@ -98,7 +98,7 @@ impl CacheObserver for ZabFs {
     fn pages_dropped(self: Rc<Self>, inode: InodeId) -> LocalFuture<()> {
         Box::pin(async move {
             if let Some(node) = self.pages.find(inode) {
-                self.outwait_recall(&node).await;
+                self.finish_recall(&node).await;
             }
         })
     }

@@ -3,9 +3,8 @@
 //! The kernel writes a dirty page back whole. Bytes that the mapping did not touch are as old as the READ that filled the page,
 //! and writing them would undo every write since. So a page's *baseline* is kept, and only the difference is written.
 //!
-//! Invariant: a page that a program can dirty has a baseline, equal to the page as it was last clean. The kernel does not tell
-//! when it drops a page, so a baseline is forgotten only after the mount has evicted its page, or when no descriptor is left
-//! that could map the file for writing.
+//! Invariant: a baseline equals its page as that was last clean. A page without one is *bare*: it was last clean with the bytes
+//! that the servers have, so [those](super::bare) stand in for it.
 
 use crate::data::WriteData;
 use crate::fuse::mount::PAGE_BYTES as PAGE;
@@ -41,6 +40,8 @@ struct Baseline {
 pub(crate) struct Changes {
     /// One write, with its offset, for each run of changed pages.
     pub(crate) writes: Vec<(u64, WriteData)>,
+    /// Each run of pages that had no baseline, with its offset. They are not among the writes.
+    pub(crate) bare: Vec<(u64, Bytes)>,
     pub(crate) rollback: Rollback,
 }
 
@@ -51,6 +52,12 @@ pub(crate) struct Rollback {
     before: Bytes,
     after: Bytes,
     clock: u64,
+}
+
+impl Changes {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.writes.is_empty() && self.bare.is_empty()
+    }
 }
 
 impl Baseline {
@@ -73,7 +80,7 @@ impl Baselines {
         self.bytes
     }
 
-    /// A mark for [`forget`](Self::forget), to be taken before an invalidation begins.
+    /// Rises with every page that gets a baseline.
     pub(in crate::fs) fn clock(&self) -> u64 {
         self.clock
     }
@@ -115,28 +122,27 @@ impl Baselines {
     /// Takes written-back pages as the new baselines, and returns what the mapping changed in them.
     pub(in crate::fs) fn take_changes(&mut self, inode: InodeId, offset: u64, data: &Bytes) -> Changes {
         let mut before = Vec::with_capacity(data.len());
-        let mut spans: Vec<Range<usize>> = Vec::new();
+        let mut bare: Vec<Range<usize>> = Vec::new();
+        let mut changed = Vec::new();
         for (start, page) in (0..).step_by(PAGE).zip(data.chunks(PAGE)) {
             let key = (inode, offset + start as u64);
-            match self.pages.get(&key) {
-                Some(baseline) => before.extend_from_slice(&baseline.bytes()[..page.len()]),
-                // The kernel never read it, so all of it is new.
-                None => before.extend(page.iter().map(|byte| !byte)),
-            }
-            let Some(changed) = changed_range(&before[start..], page) else { continue };
-            self.patch(key, 0, page);
-            match spans.last_mut() {
-                Some(span) if span.end.next_multiple_of(PAGE) == start => span.end = start + changed.end,
-                _ => spans.push(start + changed.start..start + changed.end),
+            if let Some(baseline) = self.pages.get(&key) {
+                before.extend_from_slice(&baseline.bytes()[..page.len()]);
+                if let Some(range) = changed_range(&before[start..], page) {
+                    extend_runs(&mut changed, start, range);
+                    self.patch(key, 0, page);
+                }
+            } else {
+                // After a rollback, all of it counts as changed.
+                before.extend(page.iter().map(|byte| !byte));
+                extend_runs(&mut bare, start, 0..page.len());
+                self.fill(inode, key.1, PAGE, &[data.slice_ref(page)]);
             }
         }
         let before = Bytes::from(before);
-        let write = |span: Range<usize>| {
-            (offset + span.start as u64, WriteData::difference(data.slice(span.clone()), before.slice(span)))
-        };
-        let writes = spans.into_iter().map(write).collect();
         Changes {
-            writes,
+            writes: writes_of(changed, offset, &before, data),
+            bare: bare.into_iter().map(|run| (offset + run.start as u64, data.slice(run))).collect(),
             rollback: Rollback { inode, offset, before, after: data.clone(), clock: self.clock },
         }
     }
@@ -161,14 +167,14 @@ impl Baselines {
         pages.map(|(_, baseline)| baseline.filled_at).max().unwrap_or(u64::MAX)
     }
 
-    /// The kernel has dropped the pages that touch `range`, except those that were filled after `clock`.
+    /// Forgets the baselines of the pages that touch `range`, except those that were filled after `clock`.
     pub(in crate::fs) fn forget(&mut self, inode: InodeId, range: &Range<u64>, clock: u64) {
         let keys = (inode, range.start / PAGE as u64 * PAGE as u64)..(inode, range.end);
         let dropped = self.pages.extract_if(keys, |_, baseline| baseline.filled_at <= clock);
         self.bytes -= dropped.map(|(_, baseline)| baseline.cost()).sum::<usize>();
     }
 
-    /// A range of one file whose invalidation frees up to about `bytes`. Successive calls go round all pages.
+    /// A range of one file whose baselines take up to about `bytes`. Successive calls go round all pages.
     pub(in crate::fs) fn next_victims(&mut self, bytes: usize) -> Option<(InodeId, Range<u64>)> {
         let (&(inode, start), _) = self.pages.range(self.hand..).next().or(self.pages.first_key_value())?;
         let (mut freed, mut end) = (0, start);
@@ -193,6 +199,30 @@ impl Baselines {
         self.bytes += baseline.cost();
         self.bytes -= self.pages.insert(key, baseline).map_or(0, |old| old.cost());
     }
+}
+
+/// The writes that turn `before` into `after`, which are whole pages at `offset`.
+pub(super) fn differences(offset: u64, before: &Bytes, after: &Bytes) -> Vec<(u64, WriteData)> {
+    let mut changed = Vec::new();
+    for (start, (old, new)) in (0..).step_by(PAGE).zip(before.chunks(PAGE).zip(after.chunks(PAGE))) {
+        changed_range(old, new).into_iter().for_each(|range| extend_runs(&mut changed, start, range));
+    }
+    writes_of(changed, offset, before, after)
+}
+
+/// Adds `range` of the page at `start` to the last run if that ends in the page before, or else begins a run.
+fn extend_runs(runs: &mut Vec<Range<usize>>, start: usize, range: Range<usize>) {
+    match runs.last_mut() {
+        Some(run) if run.end.next_multiple_of(PAGE) == start => run.end = start + range.end,
+        _ => runs.push(start + range.start..start + range.end),
+    }
+}
+
+fn writes_of(runs: Vec<Range<usize>>, offset: u64, before: &Bytes, after: &Bytes) -> Vec<(u64, WriteData)> {
+    let write = |run: Range<usize>| {
+        (offset + run.start as u64, WriteData::difference(after.slice(run.clone()), before.slice(run)))
+    };
+    runs.into_iter().map(write).collect()
 }
 
 /// From the first byte that differs to the last.
@@ -262,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_is_filled_during_an_invalidation_keeps_its_baseline() {
+    fn a_young_page_keeps_its_baseline() {
         let mut baselines = Baselines::default();
         baselines.fill(FILE, 0, 2 * PAGE, &[Bytes::from(vec![7; 2 * PAGE])]);
         let clock = baselines.clock();
@@ -280,6 +310,22 @@ mod tests {
         let mut pages = vec![1; 2 * PAGE];
         pages[..10].fill(0);
         assert_eq!(baselines.take_changes(FILE, 0, &pages.into()).writes, []);
+    }
+
+    #[test]
+    fn a_bare_page_is_compared_with_the_file_once() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, 3 * PAGE, &[]);
+        baselines.forget(FILE, &(PAGE as u64..u64::MAX), baselines.clock());
+        let mut pages = vec![0; 2 * PAGE + 100];
+        (pages[1], pages[2 * PAGE + 7]) = (1, 1);
+        let pages = Bytes::from(pages);
+        let changes = baselines.take_changes(FILE, 0, &pages);
+        assert_eq!(spans(&changes.writes), [(1, 1)]);
+        assert_eq!(changes.bare, [(PAGE as u64, pages.slice(PAGE..))]);
+        let stored = differences(PAGE as u64, &vec![0; PAGE + 100].into(), &changes.bare[0].1);
+        assert_eq!(spans(&stored), [(2 * PAGE as u64 + 7, 1)]);
+        assert!(baselines.take_changes(FILE, 0, &pages).is_empty());
     }
 
     #[test]

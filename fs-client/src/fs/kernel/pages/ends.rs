@@ -38,10 +38,8 @@ impl ZabFs {
         node: Rc<FilePages>,
         (handle, offset, size): (u64, u64, u32),
     ) -> Answer {
-        self.begin_fill(&node).await;
-        let (known, recalls) = (self.engine.files.data_revision(node.inode), node.cached_pages.recalls());
-        let is_dropped = || node.cached_pages.recalls() != recalls || self.join_recall(&node);
-        let is_leased = self.meta.lease_pages(node.inode, known, is_dropped).await?;
+        self.begin_fill(&node, request.pid).await;
+        let is_leased = self.lease_for_fill(&node).await?;
         // An invalidation that began during the wait does not cover the lease's end.
         self.note_fill(&node);
         if !is_leased {

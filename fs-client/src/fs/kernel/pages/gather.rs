@@ -104,8 +104,8 @@ impl ZabFs {
         drop(room.split(RUN_BYTES_MAX - bytes.len().max(PAGE_BYTES_MAX)));
         pages.filled = self.last_fill(node.inode, write_back.range.clone());
         let (offset, bytes) = (write_back.range.start, Bytes::from(bytes));
-        let changes = self.take_changes(node.inode, offset, &bytes);
-        if !changes.writes.is_empty() {
+        let changes = pages.take_changes(self, offset, &bytes);
+        if !changes.is_empty() {
             let unsent = self.engine.files.rescues().pages.add(node.inode, offset, bytes);
             self.finish_pages(node.inode, self.clone().write_pages(pages, changes, unsent, room));
         }

@@ -1,22 +1,28 @@
 //! The kernel's page cache, which mappings, `sendfile` and cached descriptors use: what is in it, and when it is flushed and dropped.
 //!
-//! | event | pages that are written back and dropped |
+//! | event | what becomes of pages |
 //! |---|---|
-//! | a lock is granted or released | the locked file's, and those of every file that the locking process maps shared, unless they are clean and leased |
-//! | the file's read lease is recalled, or lost | all of the file's |
-//! | this mount writes or zeroes a range | that range: a fault may have read the old bytes meanwhile |
-//! | [`baselines`] exceed [`BASELINE_BYTES_MAX`] | the next ones in turn |
+//! | a lock is released, a time is set, or the mount syncs | dirty ones are [written back](flush), and stay |
+//! | a lock is granted | those of the locked file, and of every file that the process maps shared, are dropped unless they are leased |
+//! | the file's read lease is recalled, or lost | all of the file's are dropped |
+//! | this mount writes or zeroes a range | that range is dropped: a fault may have read the old bytes meanwhile |
 //!
-//! FUSE has one tool for both: an invalidation first writes dirty pages back. It blocks on READs and WRITEs that this thread
-//! serves, so it runs on another one, and no READ or write-back may ever wait for it without a timeout.
+//! Pages are dropped only if they may be stale, because a `read` into a mapping [loses its bytes](pins) with them.
+//!
+//! An invalidation writes dirty pages back before it drops them. It blocks on READs and WRITEs that this thread serves, so it
+//! runs on another one, and no READ or write-back may ever wait for it without a timeout.
 
+mod bare;
 mod baselines;
 mod blocked;
 mod corrections;
 mod ends;
+mod exclusion;
+mod flush;
 mod gather;
 mod grace;
 mod growth;
+mod pins;
 mod recalls;
 mod resizes;
 mod rivals;
@@ -27,9 +33,12 @@ mod views;
 mod write_back;
 mod write_through;
 
+pub(in crate::fs) use bare::DirectChange;
+pub(in crate::fs) use flush::Flush;
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
 pub(in crate::fs) use sizes::extension;
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
+pub(crate) use write_through::Scope as WriteThroughScope;
 pub(in crate::fs) use write_through::WriteThrough;
 
 use crate::callers;
@@ -37,7 +46,7 @@ use crate::core::padding::Sizes;
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
 use crate::weak_table::InodeTable;
-use baselines::{Baselines, Changes, Rollback};
+use baselines::{Baselines, Rollback};
 use bytes::Bytes;
 use protocol::InodeId;
 use std::cell::{Cell, RefCell};
@@ -50,12 +59,6 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 use tokio::time::timeout;
 
-/// Memory for the baselines of one mount. Eviction begins an eighth below.
-const BASELINE_BYTES_MAX: usize = 256 << 20;
-/// What one invalidation evicts.
-const EVICTION_BYTES: usize = 8 << 20;
-/// At the limit, a READ waits this long for eviction. No longer: the eviction may be waiting for this READ's page.
-const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Threads that invalidate at once; more invalidations wait.
 const THREADS_MAX: usize = 32;
 /// How long the release of a lock without a caller waits for the next page to be written: others wait for the lock.
@@ -78,7 +81,10 @@ pub(in crate::fs) struct PageCache {
     sizes: RefCell<Sizes>,
     grace_periods: Cell<u64>,
     /// `-o write_through`
-    pub(in crate::fs) writes_through: Cell<bool>,
+    pub(in crate::fs) writes_through: Cell<WriteThroughScope>,
+    /// When the log last named that option.
+    advised_at: Cell<Option<Duration>>,
+    pub(in crate::fs) pins: pins::Pins,
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: resizes::Truncations,
 }
@@ -115,6 +121,16 @@ pub(crate) struct FilePages {
     pub(in crate::fs) write_backs: write_back::WriteBacks,
     pub(in crate::fs) sharing: sharing::Sharing,
     pub(in crate::fs) exclusive_owners: write_through::ExclusiveOwners,
+    bare: bare::BarePages,
+    exclusion: exclusion::Exclusion,
+    pinned: pins::Pinned,
+}
+
+impl FilePages {
+    /// Whether the kernel may have stores that it has not written back.
+    pub(in crate::fs) fn may_be_dirty(&self) -> bool {
+        self.mappers.get() > 0 && (self.cached_pages.are_there() || self.cached_pages.are_being_invalidated())
+    }
 }
 
 /// The mapped pages of one mount.
@@ -123,8 +139,6 @@ struct Mappings {
     /// Open files that were read into the page cache.
     files: RefCell<BTreeSet<InodeId>>,
     threads: Semaphore,
-    is_evicting: Cell<bool>,
-    evicted: Notify,
 }
 
 impl Default for Mappings {
@@ -133,8 +147,6 @@ impl Default for Mappings {
             baselines: RefCell::default(),
             files: RefCell::default(),
             threads: Semaphore::new(THREADS_MAX),
-            is_evicting: Cell::new(false),
-            evicted: Notify::new(),
         }
     }
 }
@@ -151,6 +163,27 @@ pub(crate) struct Unlocking {
     pub(in crate::fs) is_exclusive: bool,
 }
 
+/// The session generations in which some running calls began.
+#[derive(Default)]
+struct Generations(RefCell<Vec<u64>>);
+
+impl Generations {
+    fn begin(&self, generation: u64) {
+        self.0.borrow_mut().push(generation);
+    }
+
+    fn end(&self, generation: u64) {
+        let mut running = self.0.borrow_mut();
+        if let Some(index) = running.iter().position(|other| *other == generation) {
+            running.swap_remove(index);
+        }
+    }
+
+    fn oldest(&self) -> Option<u64> {
+        self.0.borrow().iter().copied().min()
+    }
+}
+
 /// Whether the kernel may have pages of one file.
 #[derive(Default)]
 pub(crate) struct CachedPages {
@@ -159,8 +192,9 @@ pub(crate) struct CachedPages {
     dropped: Cell<u64>,
     /// The last of them that had no lease.
     unleased: Cell<u64>,
-    /// The session generation in which each running invalidation began.
-    invalidations: RefCell<Vec<u64>>,
+    /// The session generation in which each running invalidation began, and each running flush.
+    invalidations: Generations,
+    flushes: Generations,
     /// Invalidations after a recall: those that have not ended, and all.
     stale: Cell<u32>,
     recalls: Cell<u64>,
@@ -183,7 +217,7 @@ impl CachedPages {
     }
 
     pub(in crate::fs) fn are_being_invalidated(&self) -> bool {
-        !self.invalidations.borrow().is_empty()
+        self.invalidations.oldest().is_some()
     }
 
     /// Whether another mount may have changed pages that the kernel still has.
@@ -222,13 +256,13 @@ impl CachedPages {
 
     /// The generation that a write-back belongs to. Pages that an unlock flushes must not outlive the lock's session.
     pub(in crate::fs) fn generation(&self, current: u64) -> u64 {
-        self.invalidations.borrow().iter().copied().fold(current, u64::min)
+        self.invalidations.oldest().into_iter().chain(self.flushes.oldest()).fold(current, u64::min)
     }
 }
 
 impl ZabFs {
     /// The kernel is about to fill pages of the file.
-    pub(in crate::fs) async fn begin_fill(self: &Rc<Self>, node: &Rc<FilePages>) {
+    pub(in crate::fs) async fn begin_fill(self: &Rc<Self>, node: &Rc<FilePages>, thread: u32) {
         if node.cached_pages.fills() == 0 {
             self.adopt_answers(node);
         }
@@ -237,8 +271,9 @@ impl ZabFs {
             self.kernel.invalidate_attributes(self.node_id(node.inode));
         }
         self.note_fill(node);
-        if node.mappers.get() > 0 && self.pages.mappings.baselines.borrow().bytes() >= BASELINE_BYTES_MAX {
-            let _ = timeout(EVICTION_TIMEOUT, self.pages.mappings.evicted.notified()).await;
+        if node.mappers.get() > 0 {
+            self.pages.pins.note_fault(thread, node.inode);
+            exclusion::Keeper::ensure(self, node).await;
         }
     }
 
@@ -262,32 +297,22 @@ impl ZabFs {
 
     /// The kernel gets `parts` for `length` bytes of its pages. Pages that were filled before the file was opened for reading
     /// and writing need no baseline: every open drops them.
-    pub(in crate::fs) fn finish_fill(
-        self: &Rc<Self>,
-        node: &FilePages,
-        offset: u64,
-        length: u32,
-        parts: &[Bytes],
-    ) {
+    pub(in crate::fs) fn finish_fill(&self, node: &FilePages, offset: u64, length: u32, parts: &[Bytes]) {
         if node.mappers.get() > 0 {
             self.pages.mappings.baselines.borrow_mut().fill(node.inode, offset, length as usize, parts);
-            self.start_eviction();
+            self.pages.evict_baselines();
         }
     }
 
     /// A `write` on a descriptor that uses the page cache.
-    pub(in crate::fs) fn note_write_through(self: &Rc<Self>, node: &FilePages, offset: u64, data: &[u8]) {
+    pub(in crate::fs) fn note_write_through(self: &Rc<Self>, node: &Rc<FilePages>, offset: u64, data: &[u8]) {
         self.send_gathered(node);
         self.note_fill(node);
         if node.mappers.get() > 0 {
             self.pages.mappings.baselines.borrow_mut().write_through(node.inode, offset, data);
-            self.start_eviction();
+            self.pages.evict_baselines();
+            exclusion::Keeper::start(self, node);
         }
-    }
-
-    /// What a mapping changed in pages that the kernel writes back.
-    fn take_changes(&self, inode: InodeId, offset: u64, data: &Bytes) -> Changes {
-        self.pages.mappings.baselines.borrow_mut().take_changes(inode, offset, data)
     }
 
     /// Changes could not be written. The program may store the same bytes again.
@@ -315,6 +340,8 @@ impl ZabFs {
     pub(in crate::fs) fn release_pages(&self, node: &FilePages) {
         if node.mappers.get() == 0 {
             self.pages.mappings.baselines.borrow_mut().forget(node.inode, &WHOLE_FILE, u64::MAX);
+            self.pages.pins.forget(node.inode);
+            node.exclusion.note_unmapped();
         }
         if node.opened.get() == 0 {
             self.pages.mappings.files.borrow_mut().remove(&node.inode);
@@ -346,8 +373,11 @@ impl ZabFs {
         caller: &Interrupt,
     ) {
         let refreshing = async {
-            let generation = self.meta.generation();
-            self.invalidate_all(generation, &self.covered_by_lock(locked, users, false).await).await;
+            let stale = self.covered_by_lock(locked, users, |node| !self.is_current(node)).await;
+            let running: Vec<_> = stale.into_iter().map(|node| self.invalidate(node, WHOLE_FILE)).collect();
+            for invalidation in running {
+                let _ = invalidation.await;
+            }
         };
         tokio::select! {
             biased;
@@ -374,13 +404,18 @@ impl ZabFs {
         locked: Option<&Rc<FilePages>>,
         unlocking: &Unlocking,
     ) {
-        let covered = self.covered_by_lock(locked, &unlocking.users, unlocking.is_exclusive).await;
+        // Under a shared lock, a descriptor that writes through the page cache has stored nothing.
+        let is_spared = |node: &FilePages| {
+            !unlocking.is_exclusive && node.readers.get() > 0 && self.pages.writes_through.get().is_on()
+        };
+        let has_stores = |node: &FilePages| {
+            node.may_be_dirty() && !is_spared(node) || node.write_backs.finished() < node.write_backs.begun()
+        };
+        let covered = self.covered_by_lock(locked, &unlocking.users, has_stores).await;
         let is_flushed = Cell::new(false);
         let mut flushing = pin!(async {
-            self.invalidate_all(unlocking.generation, &covered).await;
-            for node in &covered {
-                self.settle_invalidated(node).await;
-            }
+            let caller = unlocking.users.last().copied().unwrap_or_default();
+            Flush::new(self).by(caller).in_generation(unlocking.generation).run(&covered).await;
             is_flushed.set(true);
             self.settle_pages().await;
         });
@@ -405,33 +440,21 @@ impl ZabFs {
         }
     }
 
-    async fn invalidate_all(self: &Rc<Self>, generation: u64, nodes: &[Rc<FilePages>]) {
-        let running: Vec<_> =
-            nodes.iter().map(|node| self.invalidate_in(generation, node.clone(), WHOLE_FILE)).collect();
-        for invalidation in running {
-            let _ = invalidation.await;
-        }
-    }
-
-    /// Whether the kernel's pages of a file are clean, and a lease says that nobody has changed it since they were filled.
-    fn is_current(&self, node: &FilePages, ends_exclusive: bool) -> bool {
+    /// Whether a lease says that nobody else has changed the file since the kernel's pages were filled.
+    pub(in crate::fs) fn is_current(&self, node: &FilePages) -> bool {
         let pages = &node.cached_pages;
-        let may_stay_dirty = self.pages.writes_through.get() && node.readers.get() > 0 && !ends_exclusive;
-        let is_clean = (node.mappers.get() == 0 || may_stay_dirty)
-            && node.write_backs.finished() == node.write_backs.begun();
-        let is_settled = !pages.are_stale() && !pages.are_being_invalidated();
-        is_clean
-            && is_settled
-            && pages.unleased.get() <= pages.dropped.get()
-            && self.meta.has_current_pages(node.inode)
+        !pages.are_there()
+            || !pages.are_stale()
+                && pages.unleased.get() <= pages.dropped.get()
+                && self.meta.has_current_pages(node.inode)
     }
 
-    /// The cached files that a lock may protect: `locked` and those that the processes `users` map shared.
+    /// The cached files that a lock may protect, if they are meant: `locked` and those that the processes `users` map shared.
     async fn covered_by_lock(
         &self,
         locked: Option<&Rc<FilePages>>,
         users: &[u32],
-        ends_exclusive: bool,
+        is_meant: impl Fn(&FilePages) -> bool,
     ) -> Vec<Rc<FilePages>> {
         if locked.is_some_and(|node| node.sharing.is_claimed()) {
             return Vec::new();
@@ -440,11 +463,7 @@ impl ZabFs {
             self.pages.mappings.files.borrow().iter().filter_map(|inode| self.pages.find(*inode)).collect();
         let (mut covered, mut others): (Vec<_>, Vec<_>) = nodes
             .into_iter()
-            .filter(|node| {
-                node.cached_pages.are_there()
-                    && !node.sharing.is_claimed()
-                    && !self.is_current(node, ends_exclusive)
-            })
+            .filter(|node| !node.sharing.is_claimed() && is_meant(node))
             .partition(|node| locked.is_some_and(|locked| Rc::ptr_eq(locked, node)));
         if !others.is_empty() {
             if let Some(mapped) = self.mapped_by(users).await {
@@ -482,7 +501,7 @@ impl ZabFs {
         range: Range<u64>,
     ) -> JoinHandle<bool> {
         let fs = self.clone();
-        node.cached_pages.invalidations.borrow_mut().push(generation);
+        node.cached_pages.invalidations.begin(generation);
         spawn_local(async move {
             let (pages, _thread) = (&node.cached_pages, fs.pages.mappings.threads.acquire().await);
             let fills = pages.fills.get();
@@ -492,36 +511,8 @@ impl ZabFs {
                 Ok(()) => {}
                 Err(error) => tracing::debug!(inode = %node.inode, %error, "pages were not invalidated"),
             }
-            let mut running = pages.invalidations.borrow_mut();
-            if let Some(index) = running.iter().position(|other| *other == generation) {
-                running.swap_remove(index);
-            }
+            pages.invalidations.end(generation);
             result.is_ok()
         })
-    }
-
-    fn start_eviction(self: &Rc<Self>) {
-        let is_over = |fs: &Self| fs.pages.mappings.baselines.borrow().bytes() > BASELINE_BYTES_MAX / 8 * 7;
-        if !is_over(self) || self.pages.mappings.is_evicting.replace(true) {
-            return;
-        }
-        let fs = self.clone();
-        spawn_local(async move {
-            // One round at most, in case the kernel refuses; the next fill starts another.
-            for _ in 0..BASELINE_BYTES_MAX / 4096 {
-                let victims = fs.pages.mappings.baselines.borrow_mut().next_victims(EVICTION_BYTES);
-                let Some((inode, range)) = victims else { break };
-                let (node, clock) = (fs.pages.get(inode), fs.fill_clock());
-                if fs.invalidate(node.clone(), range.clone()).await.unwrap_or(false) {
-                    fs.settle_invalidated(&node).await;
-                    fs.pages.mappings.baselines.borrow_mut().forget(inode, &range, clock);
-                }
-                fs.pages.mappings.evicted.notify_waiters();
-                if !is_over(&fs) {
-                    break;
-                }
-            }
-            fs.pages.mappings.is_evicting.set(false);
-        });
     }
 }

@@ -1,6 +1,6 @@
 //! Which sizes the kernel has, and which it has been sent and may yet take.
 
-use super::FilePages;
+use super::{FilePages, pins};
 use crate::core::padding::{Bounds, Holds, Sizes, Sizing, Untaken, Verdict};
 use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::notify::Known;
@@ -137,8 +137,11 @@ impl ZabFs {
     /// The thread is sent these attributes, in a reply that follows without a wait.
     pub(in crate::fs) fn note_offer(&self, thread: u32, attr: &Attr) {
         let node = self.node_id(attr.inode);
-        if attr.kind != FileKind::File || self.has_size(node, attr.size) {
+        if attr.kind != FileKind::File {
             return;
+        }
+        if self.has_size(node, attr.size) {
+            return pins::hide_mtime(self, attr);
         }
         // A correction may have found a larger size since these attributes were fetched.
         self.sizes().note_size(node, attr.size);

@@ -13,12 +13,15 @@
 //!
 //! Together they have [`ROOM_BYTES`]. What finds no room for [`PATIENCE`] fails, which the kernel reports to msync and fsync.
 
+use super::bare::Comparison;
 use super::baselines::Changes;
+use super::flush::Flush;
 use super::{FilePages, gather};
 use crate::fs::{Answer, ZabFs};
 use crate::fuse::Reply;
 use crate::fuse::operation::Write;
 use crate::rescue::UnsentRun;
+use bytes::Bytes;
 use protocol::{Errno, InodeId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -79,6 +82,11 @@ impl WriteBacks {
     /// How many have finished.
     pub(in crate::fs) fn finished(&self) -> u64 {
         self.begun() - self.under_way.borrow().len() as u64
+    }
+
+    /// Whether one that touches `range` has not finished.
+    pub(super) fn touches(&self, range: &ops::Range<u64>) -> bool {
+        self.under_way.borrow().values().any(|other| other.start < range.end && range.start < other.end)
     }
 
     /// Waits for those that began so far and touch `range`.
@@ -143,6 +151,21 @@ pub(super) struct Pages {
     /// When its pages were last filled.
     pub(super) filled: u64,
     kill_privileges: bool,
+    /// There is one while bare pages among them have not been compared.
+    comparison: Option<Comparison>,
+}
+
+impl Pages {
+    /// What a mapping changed in them.
+    pub(super) fn take_changes(&mut self, fs: &Rc<ZabFs>, offset: u64, data: &Bytes) -> Changes {
+        let node = &self.write_back.node;
+        let changes = fs.pages.mappings.baselines.borrow_mut().take_changes(node.inode, offset, data);
+        if !changes.bare.is_empty() {
+            self.comparison = Some(Comparison::begin(node));
+            fs.pages.evict_baselines();
+        }
+        changes
+    }
 }
 
 impl ZabFs {
@@ -153,15 +176,12 @@ impl ZabFs {
         if self.gather(&node, &write) {
             return Ok(Reply::Written(length));
         }
-        let changes = self.take_changes(inode, write.offset, &write.data);
-        if changes.writes.is_empty() {
+        let range = write.offset..write.offset.saturating_add(length.into());
+        let mut pages = self.begin_pages(node, range, write.kill_suid_gid);
+        let changes = pages.take_changes(self, write.offset, &write.data);
+        if changes.is_empty() {
             return Ok(Reply::Written(length));
         }
-        let pages = self.begin_pages(
-            node,
-            write.offset..write.offset.saturating_add(length.into()),
-            write.kill_suid_gid,
-        );
         let unsent = self.engine.files.rescues().pages.add(inode, write.offset, write.data);
         let Some(room) = self.pages.page_room.take(length).await else {
             self.engine.files.note_losses([]);
@@ -188,6 +208,7 @@ impl ZabFs {
             earlier: self.waiting.changes_to(self.node_id(node.inode)),
             filled: self.last_fill(node.inode, range.clone()),
             kill_privileges,
+            comparison: None,
             write_back: WriteBack::begin(node, range),
         }
     }
@@ -209,11 +230,11 @@ impl ZabFs {
     pub(super) async fn write_pages(
         self: Rc<Self>,
         pages: Pages,
-        changes: Changes,
+        mut changes: Changes,
         unsent: UnsentRun,
         _room: OwnedSemaphorePermit,
     ) -> Result<(), Errno> {
-        let Pages { write_back, generation, earlier, filled, kill_privileges } = pages;
+        let Pages { write_back, generation, earlier, filled, kill_privileges, comparison } = pages;
         self.fence.searches_finished().await;
         // A claim is granted only when those who lost it have closed the file.
         let is_fenced =
@@ -222,13 +243,16 @@ impl ZabFs {
             self.drop_pages(&write_back, filled);
             return Ok(());
         }
-        self.outlast(earlier).await;
-        write_back.turn().await;
-        let mut written = self
-            .engine
-            .contents
-            .write_back(write_back.node.inode, changes.writes, generation, kill_privileges)
-            .await;
+        let writing = async {
+            if let Some(comparison) = comparison {
+                changes.writes.extend(comparison.run(&self, &changes.bare).await?);
+            }
+            self.outlast(earlier).await;
+            write_back.turn().await;
+            let inode = write_back.node.inode;
+            self.engine.contents.write_back(inode, changes.writes, generation, kill_privileges).await
+        };
+        let mut written = writing.await;
         if written.is_err() && self.state.is_leaving.get() {
             unsent.keep();
         }
@@ -244,14 +268,8 @@ impl ZabFs {
     /// Has the kernel write back every dirty page.
     pub(crate) async fn flush_mappings(self: &Rc<Self>) {
         let mut mapped = self.pages.all();
-        mapped.retain(|node| {
-            node.mappers.get() > 0
-                && (node.cached_pages.are_there() || node.cached_pages.are_being_invalidated())
-        });
-        self.invalidate_all(self.meta.generation(), &mapped).await;
-        for node in &mapped {
-            self.settle_invalidated(node).await;
-        }
+        mapped.retain(|node| node.may_be_dirty());
+        Flush::new(self).run(&mapped).await;
     }
 
     /// The same, for as long as servers take pages. Returns whether they have all.
@@ -315,7 +333,6 @@ mod tests {
     use crate::fs::{FileHandle, FsConfig, Handle};
     use crate::fuse::abi::opcode;
     use crate::fuse::{Operation, RequestHeader};
-    use bytes::Bytes;
     use protocol::data::DataError;
     use std::task::{Context, Waker};
     use std::time::Instant;
@@ -347,6 +364,7 @@ mod tests {
         let open = open_held(&fs.engine, chunk_view(FILE, 100_000, 100_000));
         let file = FileHandle::new(open, fs.pages.get(InodeId(FILE)), libc::O_RDWR as u32);
         fs.handles.insert(file.open.number(), Handle::File(file.clone()));
+        fs.finish_fill(&file.pages, 0, 8192, &[]);
         (fs, file)
     }
 
@@ -387,8 +405,7 @@ mod tests {
     fn pages_that_were_refused_are_written_when_the_program_repeats_its_stores() {
         run(async {
             let setup = setup().await;
-            let (fs, file) = held_file(&setup);
-            fs.finish_fill(&file.pages, 0, 4096, &[]);
+            let (fs, _file) = held_file(&setup);
             setup.world.borrow_mut().errors.push_back(DataError::Full);
             assert_eq!(fs.write_back(FILE, pages(0, 1)).await, Err(Errno::ENOSPC));
             let before = setup.world.borrow().writes();

@@ -8,13 +8,35 @@ use super::sharing::Usage;
 use crate::engine::LockClass;
 use crate::fs::{FileHandle, ZabFs};
 use crate::fuse::{Interrupt, Operation};
+use crate::os;
 use protocol::meta::LockRequest;
 use protocol::mutant;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::task::{JoinHandle, spawn_local};
+
+/// The log names the option this often at most.
+const ADVISE_EVERY: Duration = Duration::from_secs(60);
+
+/// Which descriptors for reading and writing use the page cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Scope {
+    #[default]
+    None,
+    /// `-o write_through`: those for which that is fast and loses no promise about sizes.
+    Suitable,
+    /// `-o write_through=always`
+    All,
+}
+
+impl Scope {
+    pub(in crate::fs) fn is_on(self) -> bool {
+        self != Self::None
+    }
+}
 
 /// A write whose bytes are in the page cache already.
 pub(in crate::fs) struct WriteThrough<'a> {
@@ -28,9 +50,38 @@ pub(in crate::fs) struct WriteThrough<'a> {
 impl<'a> WriteThrough<'a> {
     /// Whether a new descriptor uses the page cache for both directions.
     pub(in crate::fs) fn suits(fs: &ZabFs, file: &FileHandle) -> bool {
-        fs.pages.writes_through.get()
-            && file.may_map()
-            && file.flags & (libc::O_APPEND | libc::O_DIRECT | libc::O_DSYNC) == 0
+        match fs.pages.writes_through.get() {
+            _ if !file.may_map() || file.flags & libc::O_APPEND != 0 => false,
+            Scope::None => false,
+            Scope::Suitable => Self::is_suitable(fs, file),
+            // The kernel honours `O_DIRECT` on a cached descriptor too.
+            Scope::All => {
+                !file.pages.sharing.usage.get().is_on_one_machine()
+                    && (file.flags & libc::O_DIRECT == 0 || fs.kernel.limitations().no_shared_mappings)
+            }
+        }
+    }
+
+    /// Names the option in the log if a descriptor that is released may have been opened for a mapping which the kernel refused.
+    pub(in crate::fs) fn advise(fs: &ZabFs, file: &FileHandle) {
+        let is_refused =
+            fs.kernel.limitations().no_shared_mappings && file.may_map() && !file.is_cached.get();
+        if !is_refused || file.has_written.get() || file.is_in_view() {
+            return;
+        }
+        let now = os::boottime();
+        if fs.pages.advised_at.get().is_none_or(|at| now >= at + ADVISE_EVERY) {
+            fs.pages.advised_at.set(Some(now));
+            tracing::warn!(
+                inode = %file.inode(),
+                "a program opened a file for reading and writing, and wrote nothing; if its mmap failed with ENODEV (No such \
+                 device), it needs Linux 6.6, or a mount with -o write_through=always and a descriptor without O_APPEND"
+            );
+        }
+    }
+
+    fn is_suitable(fs: &ZabFs, file: &FileHandle) -> bool {
+        file.flags & (libc::O_DIRECT | libc::O_DSYNC) == 0
             && file.pages.sharing.usage.get() == Usage::Ordinary
             && fs.meta.writes_behind()
             && !fs.names.lending.is_off()

@@ -30,7 +30,7 @@ struct Correction<'a> {
 }
 
 impl ZabFs {
-    pub(super) fn begin_attempt(&self, node: u64, attr: &Attr) -> Option<Attempt> {
+    pub(in crate::fs) fn begin_attempt(&self, node: u64, attr: &Attr) -> Option<Attempt> {
         self.with_permissions(node, |sent| sent.begin(Permissions::of(attr), || self.has_setter(node)))?
     }
 

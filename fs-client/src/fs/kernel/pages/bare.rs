@@ -1,0 +1,173 @@
+//! Pages whose [baselines](super::baselines) were evicted. The pages themselves stay, so nothing that is [pinned](super::pins)
+//! is lost.
+//!
+//! The servers have the bytes with which such a page was last clean, for as long as nobody changes them. So a bare page that is
+//! written back is compared with those, and whoever changes the file comes after that:
+//!
+//! * this mount drops the range before it changes it, and evicts no baseline there meanwhile;
+//! * another mount waits for the recall of the pages, which is acknowledged when all dirty ones are compared.
+
+use super::baselines::differences;
+use super::{FilePages, Flush, PageCache};
+use crate::data::WriteData;
+use crate::fs::ZabFs;
+use crate::fuse::Interrupt;
+use crate::fuse::mount::PAGE_BYTES;
+use bytes::Bytes;
+use protocol::Errno;
+use protocol::lease::HORIZON_MS;
+use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+/// Memory for the baselines of one mount.
+const BASELINE_BYTES_MAX: usize = 224 << 20;
+/// What one step of an eviction looks at, and how many steps one fill pays for.
+const STEP_BYTES: usize = 1 << 20;
+const STEPS_MAX: usize = 16;
+/// The youngest baselines stay: their pages are the likeliest to be dirty.
+const YOUNG_PAGES: u64 = (BASELINE_BYTES_MAX / 2 / PAGE_BYTES) as u64;
+
+/// Those of one file.
+#[derive(Default)]
+pub(super) struct BarePages {
+    /// The file's count of fills at the last eviction.
+    evicted_at_fill: Cell<u64>,
+    /// The ranges of this mount's [`DirectChange`]s.
+    changing: RefCell<Vec<Range<u64>>>,
+    comparisons: Cell<u32>,
+    compared: Notify,
+}
+
+impl FilePages {
+    pub(super) fn has_bare_pages(&self) -> bool {
+        self.mappers.get() > 0 && self.bare.evicted_at_fill.get() > self.cached_pages.dropped.get()
+            || self.bare.comparisons.get() > 0
+    }
+
+    /// Whether the servers' bytes in `range` are about to change.
+    fn is_changing(&self, range: &Range<u64>) -> bool {
+        let touches = |other: &Range<u64>| other.start < range.end && range.start < other.end;
+        self.write_backs.touches(range) || self.bare.changing.borrow().iter().any(touches)
+    }
+}
+
+impl PageCache {
+    /// Brings the baselines towards their limit.
+    pub(super) fn evict_baselines(&self) {
+        let mut baselines = self.mappings.baselines.borrow_mut();
+        let old = baselines.clock().saturating_sub(YOUNG_PAGES);
+        for _ in 0..STEPS_MAX {
+            if baselines.bytes() <= BASELINE_BYTES_MAX {
+                return;
+            }
+            let Some((inode, range)) = baselines.next_victims(STEP_BYTES) else { return };
+            let node = self.get(inode);
+            if !node.is_changing(&range) {
+                baselines.forget(inode, &range, old);
+                node.bare.evicted_at_fill.set(node.cached_pages.fills());
+            }
+        }
+    }
+}
+
+/// A write-back that has bare pages, until they are compared with the servers' bytes.
+pub(super) struct Comparison(Rc<FilePages>);
+
+impl Comparison {
+    pub(super) fn begin(node: &Rc<FilePages>) -> Self {
+        node.bare.comparisons.update(|count| count + 1);
+        Self(node.clone())
+    }
+
+    /// What a mapping changed in these runs of pages.
+    pub(super) async fn run(self, fs: &ZabFs, runs: &[(u64, Bytes)]) -> Result<Vec<(u64, WriteData)>, Errno> {
+        let mut writes = Vec::new();
+        for (offset, pages) in runs {
+            let mut stored =
+                fs.engine.contents.read_inode(self.0.inode, *offset, pages.len() as u32).await?.concat();
+            stored.resize(pages.len(), 0);
+            writes.extend(differences(*offset, &stored.into(), pages));
+        }
+        Ok(writes)
+    }
+
+    /// During a recall: returns when no dirty page of the file is bare, or the leader no longer waits.
+    pub(super) async fn outwait_all(fs: &Rc<ZabFs>, node: &Rc<FilePages>) {
+        let comparing = async {
+            // The recall's invalidation may be held up by a fill that waits for the other mount.
+            let _ = Flush::new(fs).start(node).await;
+            fs.outwait_recall(node).await;
+            fs.kernel.drain_requests().await;
+            fs.send_gathered(node);
+            while node.bare.comparisons.get() > 0 {
+                node.bare.compared.notified().await;
+            }
+        };
+        let _ = timeout(Duration::from_millis(HORIZON_MS), comparing).await;
+    }
+}
+
+impl Drop for Comparison {
+    fn drop(&mut self) {
+        self.0.bare.comparisons.update(|count| count - 1);
+        self.0.bare.compared.notify_waiters();
+    }
+}
+
+/// A change of a file's bytes by this mount that does not go through the page cache.
+pub(in crate::fs) struct DirectChange<'a> {
+    fs: &'a Rc<ZabFs>,
+    node: &'a Rc<FilePages>,
+    range: Range<u64>,
+    /// Where the change has ended.
+    end: u64,
+}
+
+impl<'a> DirectChange<'a> {
+    /// Returns when every page in `range` has a baseline.
+    pub(in crate::fs) async fn begin(
+        fs: &'a Rc<ZabFs>,
+        node: &'a Rc<FilePages>,
+        range: Range<u64>,
+        caller: &Interrupt,
+    ) -> Self {
+        node.bare.changing.borrow_mut().push(range.clone());
+        let change = Self { fs, node, end: range.end, range };
+        if node.has_bare_pages() {
+            let dropping = async {
+                let _ = fs.invalidate(node.clone(), change.range.clone()).await;
+                fs.settle_invalidated(node).await;
+            };
+            tokio::select! {
+                biased;
+                () = Box::pin(dropping) => {}
+                () = caller.abandoned() => {}
+            }
+        }
+        change
+    }
+
+    /// The change has ended early.
+    pub(in crate::fs) fn up_to(mut self, end: u64) -> Self {
+        self.end = end;
+        self
+    }
+
+    /// Drops the pages that may show the old bytes.
+    pub(in crate::fs) async fn finish(self, caller: &Interrupt) {
+        self.fs.refresh_pages(self.node, self.range.start..self.end, caller).await;
+    }
+}
+
+impl Drop for DirectChange<'_> {
+    fn drop(&mut self) {
+        let mut changing = self.node.bare.changing.borrow_mut();
+        if let Some(index) = changing.iter().position(|range| *range == self.range) {
+            changing.swap_remove(index);
+        }
+    }
+}
