@@ -4,10 +4,11 @@ import contextlib
 import fcntl
 import mmap
 import os
+import signal
 import threading
 from pathlib import Path
 
-from scenario import expect, main, named_lock, wait_until
+from scenario import expect, main, named_lock, outcome, wait_until
 
 PAGE = 4096
 RECORD = b"r" * (2 * PAGE)
@@ -72,7 +73,7 @@ def resident_mib(pid):
 
 
 def evicted_baselines_cost_no_bytes(a, b, mount):
-    size, early = 600 << 20, range(1 << 20, 20 << 20, 1 << 20)
+    size, early = 400 << 20, range(1 << 20, 20 << 20, 1 << 20)
     with open(a / "large", "wb") as file:
         file.write(b"." * (20 << 20))
         file.truncate(size)
@@ -84,16 +85,29 @@ def evicted_baselines_cost_no_bytes(a, b, mount):
         for offset in range(20 << 20, size, PAGE):
             view[offset] = 1
     view.flush()
-    expect(resident_mib(mount) < 500, True, f"the mount has {resident_mib(mount)} MiB")
+    expect(resident_mib(mount) < 400, True, f"the mount has {resident_mib(mount)} MiB")
     for offset in early:
         view[offset] = ord("1")
     os.pwrite(here, b"H", early[0] + 1)
     for offset in early:
         os.pwrite(there, b"T", offset + 2)
-    view.close()
+    view.flush()
     found = [os.pread(there, 4, offset) for offset in early]
     expect((found[0], set(found[1:])), (b"1HT.", {b"1.T."}), "pages that were changed without a baseline")
     expect(os.pread(there, len(RECORD), 100) == RECORD, True, "the read has arrived")
+
+    # The leader does not wait for a silent mount.
+    expect({view[offset] for offset in early}, {ord("1")}, "early pages")
+    expect({view[offset] for offset in range(20 << 20, size, PAGE)}, {1}, "later pages")
+    for offset in early:
+        view[offset] = ord("2")
+    os.kill(int(mount), signal.SIGSTOP)
+    os.pwrite(there, b"S", early[0] + 3)
+    os.kill(int(mount), signal.SIGCONT)
+    synced = outcome(view.flush)
+    found = [os.pread(there, 4, offset) for offset in early]
+    expect((synced, found[0]) in (("EIO", b"1HTS"), ("ok", b"2HTS")), True, f"a page that both changed: {synced}, {found[0]}")
+    expect(set(found[1:]), {b"2.T."}, "the other pages")
 
 
 if __name__ == "__main__":

@@ -126,6 +126,7 @@ impl ZabFs {
         }
         if let Some(size) = size {
             self.admit_size(node, size, caller).await?;
+            self.pages.note_truncation(self.inode(node), size);
         }
         if size.is_some() || change.mtime.is_some() {
             self.outlast_changes(node).await;

@@ -1,7 +1,7 @@
 //! Reading and changing the bytes of open files, in order with the pages that the kernel caches.
 
 use super::handles::Handle;
-use super::kernel::pages::{DirectChange, WHOLE_FILE};
+use super::kernel::pages::{OwnChange, WHOLE_FILE};
 use super::{Answer, ZabFs};
 use crate::engine::{self, Allocation, CopyRange, Position};
 use crate::fuse::operation::Write;
@@ -76,13 +76,14 @@ impl ZabFs {
         let (appends, is_cached) = (has(libc::O_APPEND), file.is_cached.get());
         self.engine.contents.check_change(&file.open, appends).await?;
         file.has_written.set(true);
-        let direct = if is_cached {
+        // The kernel may be wrong about where an append goes.
+        let end = if appends && !is_cached { u64::MAX } else { write.offset.saturating_add(length.into()) };
+        let own = if is_cached {
+            let own = OwnChange::cached(self, &file.pages, write.offset..end);
             self.note_write_through(&file.pages, write.offset, &write.data);
-            None
+            own
         } else {
-            // The kernel may be wrong about where an append goes.
-            let end = if appends { u64::MAX } else { write.offset.saturating_add(length.into()) };
-            Some(DirectChange::begin(self, &file.pages, write.offset..end, caller).await)
+            OwnChange::direct(self, &file.pages, write.offset..end, caller).await
         };
         self.outlast_changes(node).await;
         let position = if appends { Position::End } else { Position::At(write.offset) };
@@ -90,8 +91,8 @@ impl ZabFs {
         let asked =
             engine::Write { position, data: write.data, kill_privileges: write.kill_suid_gid, may_buffer };
         let written = self.engine.contents.write(change, &file.open, asked).await;
-        if let Some(direct) = direct {
-            direct.finish(caller).await;
+        if !is_cached {
+            own.finish(caller).await;
         }
         written?;
         if has(libc::O_DSYNC) {
@@ -115,7 +116,7 @@ impl ZabFs {
         // The kernel zeroes parts of pages in place, and their baselines would not know.
         let direct = match allocation.zero {
             true => Some(
-                DirectChange::begin(self, &file.pages, offset..offset.saturating_add(length), caller).await,
+                OwnChange::direct(self, &file.pages, offset..offset.saturating_add(length), caller).await,
             ),
             false => None,
         };
@@ -173,7 +174,7 @@ impl ZabFs {
             may_buffer: !target.is_cached.get() && target.flags & libc::O_DIRECT == 0,
         };
         let range = to.offset..to.offset.saturating_add(asked.length);
-        let direct = DirectChange::begin(self, &target.pages, range, caller).await;
+        let direct = OwnChange::direct(self, &target.pages, range, caller).await;
         let copied =
             target.pages.resize(self.engine.contents.copy(change, asked, || keeps_set_id(request))).await?;
         if copied > 0 {

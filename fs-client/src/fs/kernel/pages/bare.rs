@@ -6,16 +6,17 @@
 //!
 //! * this mount drops the range before it changes it, and evicts no baseline there meanwhile;
 //! * another mount waits for the recall of the pages, which is acknowledged when all dirty ones are compared.
+//!
+//! The leader does not wait for a silent mount. Stores to a bare page that another mount changes then are lost, and reported.
 
-use super::baselines::differences;
+use super::baselines::BareRun;
 use super::{FilePages, Flush, PageCache};
 use crate::data::WriteData;
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
 use crate::fuse::mount::PAGE_BYTES;
-use bytes::Bytes;
-use protocol::Errno;
 use protocol::lease::HORIZON_MS;
+use protocol::{Errno, InodeId};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::rc::Rc;
@@ -36,7 +37,7 @@ const YOUNG_PAGES: u64 = (BASELINE_BYTES_MAX / 2 / PAGE_BYTES) as u64;
 pub(super) struct BarePages {
     /// The file's count of fills at the last eviction.
     evicted_at_fill: Cell<u64>,
-    /// The ranges of this mount's [`DirectChange`]s.
+    /// The ranges of this mount's [`OwnChange`]s.
     changing: RefCell<Vec<Range<u64>>>,
     comparisons: Cell<u32>,
     compared: Notify,
@@ -56,6 +57,11 @@ impl FilePages {
 }
 
 impl PageCache {
+    /// This mount is about to truncate a file.
+    pub(in crate::fs) fn note_truncation(&self, inode: InodeId, size: u64) {
+        self.mappings.baselines.borrow_mut().note_cut(inode, size);
+    }
+
     /// Brings the baselines towards their limit.
     pub(super) fn evict_baselines(&self) {
         let mut baselines = self.mappings.baselines.borrow_mut();
@@ -67,7 +73,7 @@ impl PageCache {
             let Some((inode, range)) = baselines.next_victims(STEP_BYTES) else { return };
             let node = self.get(inode);
             if !node.is_changing(&range) {
-                baselines.forget(inode, &range, old);
+                baselines.evict(inode, &range, old);
                 node.bare.evicted_at_fill.set(node.cached_pages.fills());
             }
         }
@@ -84,13 +90,22 @@ impl Comparison {
     }
 
     /// What a mapping changed in these runs of pages.
-    pub(super) async fn run(self, fs: &ZabFs, runs: &[(u64, Bytes)]) -> Result<Vec<(u64, WriteData)>, Errno> {
-        let mut writes = Vec::new();
-        for (offset, pages) in runs {
-            let mut stored =
-                fs.engine.contents.read_inode(self.0.inode, *offset, pages.len() as u32).await?.concat();
-            stored.resize(pages.len(), 0);
-            writes.extend(differences(*offset, &stored.into(), pages));
+    pub(super) async fn run(self, fs: &Rc<ZabFs>, runs: &[BareRun]) -> Result<Vec<(u64, WriteData)>, Errno> {
+        let (inode, mut writes) = (self.0.inode, Vec::new());
+        for run in runs {
+            let stored = fs.engine.contents.read_inode(inode, run.offset, run.length() as u32).await?;
+            let (changes, has_conflict) = run.compare(stored.concat());
+            writes.extend(changes);
+            if has_conflict {
+                tracing::error!(
+                    %inode,
+                    offset = run.offset,
+                    "stores to a large mapping are lost: another mount has changed the same page without waiting for this one; \
+                     msync and close say EIO"
+                );
+                fs.engine.files.lose_bytes(inode);
+                fs.invalidate(self.0.clone(), run.offset..run.offset + run.length() as u64);
+            }
         }
         Ok(writes)
     }
@@ -118,8 +133,8 @@ impl Drop for Comparison {
     }
 }
 
-/// A change of a file's bytes by this mount that does not go through the page cache.
-pub(in crate::fs) struct DirectChange<'a> {
+/// A change of a file's bytes by this mount. No baseline in its range is evicted until it is dropped.
+pub(in crate::fs) struct OwnChange<'a> {
     fs: &'a Rc<ZabFs>,
     node: &'a Rc<FilePages>,
     range: Range<u64>,
@@ -127,16 +142,21 @@ pub(in crate::fs) struct DirectChange<'a> {
     end: u64,
 }
 
-impl<'a> DirectChange<'a> {
-    /// Returns when every page in `range` has a baseline.
-    pub(in crate::fs) async fn begin(
+impl<'a> OwnChange<'a> {
+    /// One that the kernel has made in its pages too.
+    pub(in crate::fs) fn cached(fs: &'a Rc<ZabFs>, node: &'a Rc<FilePages>, range: Range<u64>) -> Self {
+        node.bare.changing.borrow_mut().push(range.clone());
+        Self { fs, node, end: range.end, range }
+    }
+
+    /// One that bypasses the pages, and has to [finish](Self::finish). Returns when every page in `range` has a baseline.
+    pub(in crate::fs) async fn direct(
         fs: &'a Rc<ZabFs>,
         node: &'a Rc<FilePages>,
         range: Range<u64>,
         caller: &Interrupt,
     ) -> Self {
-        node.bare.changing.borrow_mut().push(range.clone());
-        let change = Self { fs, node, end: range.end, range };
+        let change = Self::cached(fs, node, range);
         if node.has_bare_pages() {
             let dropping = async {
                 let _ = fs.invalidate(node.clone(), change.range.clone()).await;
@@ -163,7 +183,7 @@ impl<'a> DirectChange<'a> {
     }
 }
 
-impl Drop for DirectChange<'_> {
+impl Drop for OwnChange<'_> {
     fn drop(&mut self) {
         let mut changing = self.node.bare.changing.borrow_mut();
         if let Some(index) = changing.iter().position(|range| *range == self.range) {

@@ -4,8 +4,9 @@
 //! and writing them would undo every write since. So a page's *baseline* is kept, and only the difference is written.
 //!
 //! Invariant: a baseline equals its page as that was last clean. A page without one is *bare*: it was last clean with the bytes
-//! that the servers have, so [those](super::bare) stand in for it.
+//! that the servers have, so [those](super::bare) stand in for it. A [checksum](super::checksums) tells whether they still do.
 
+use super::checksums::{Checksum, Checksums};
 use crate::data::WriteData;
 use crate::fuse::mount::PAGE_BYTES as PAGE;
 use bytes::Bytes;
@@ -27,6 +28,7 @@ pub(in crate::fs) struct Baselines {
     clock: u64,
     /// Where the last eviction ended.
     hand: (InodeId, u64),
+    evicted: Checksums,
 }
 
 #[derive(Debug)]
@@ -40,9 +42,41 @@ struct Baseline {
 pub(crate) struct Changes {
     /// One write, with its offset, for each run of changed pages.
     pub(crate) writes: Vec<(u64, WriteData)>,
-    /// Each run of pages that had no baseline, with its offset. They are not among the writes.
-    pub(crate) bare: Vec<(u64, Bytes)>,
+    /// The pages that had no baseline. They are not among the writes.
+    pub(crate) bare: Vec<BareRun>,
     pub(crate) rollback: Rollback,
+}
+
+/// Adjacent written-back pages without baselines.
+pub(crate) struct BareRun {
+    pub(super) offset: u64,
+    pub(super) pages: Bytes,
+    /// Of each page's evicted baseline.
+    checksums: Vec<Option<Checksum>>,
+}
+
+impl BareRun {
+    /// How many bytes [`compare`](Self::compare) needs.
+    pub(super) fn length(&self) -> usize {
+        self.checksums.len() * PAGE
+    }
+
+    /// What the mapping changed, given the servers' bytes. The flag says that a page was changed both there and by the mapping:
+    /// nothing tells the two apart, so none of it is written.
+    pub(super) fn compare(&self, mut stored: Vec<u8>) -> (Vec<(u64, WriteData)>, bool) {
+        stored.resize(self.length(), 0);
+        let mut has_conflict = false;
+        for ((before, page), checksum) in
+            stored.chunks_mut(PAGE).zip(self.pages.chunks(PAGE)).zip(&self.checksums)
+        {
+            if let Some(checksum) = checksum.filter(|checksum| *checksum != Checksum::of(before)) {
+                has_conflict |= checksum != Checksum::of(page) && before[..page.len()] != *page;
+                before[..page.len()].copy_from_slice(page);
+            }
+        }
+        stored.truncate(self.pages.len());
+        (differences(self.offset, &stored.into(), &self.pages), has_conflict)
+    }
 }
 
 /// How to take [`Changes`] out of the baselines again if they cannot be written.
@@ -114,6 +148,7 @@ impl Baselines {
                 self.put((inode, at), Baseline::new(part.to_vec(), self.clock));
             } else {
                 self.patch((inode, at - within as u64), within, part);
+                self.evicted.forget(inode, &(at..at + 1));
             }
             (at, rest) = (at + part.len() as u64, later);
         }
@@ -140,9 +175,18 @@ impl Baselines {
             }
         }
         let before = Bytes::from(before);
+        let bare_run = |run: Range<usize>| BareRun {
+            offset: offset + run.start as u64,
+            checksums: run
+                .clone()
+                .step_by(PAGE)
+                .map(|start| self.evicted.get(inode, offset + start as u64))
+                .collect(),
+            pages: data.slice(run),
+        };
         Changes {
             writes: writes_of(changed, offset, &before, data),
-            bare: bare.into_iter().map(|run| (offset + run.start as u64, data.slice(run))).collect(),
+            bare: bare.into_iter().map(bare_run).collect(),
             rollback: Rollback { inode, offset, before, after: data.clone(), clock: self.clock },
         }
     }
@@ -167,11 +211,25 @@ impl Baselines {
         pages.map(|(_, baseline)| baseline.filled_at).max().unwrap_or(u64::MAX)
     }
 
-    /// Forgets the baselines of the pages that touch `range`, except those that were filled after `clock`.
-    pub(in crate::fs) fn forget(&mut self, inode: InodeId, range: &Range<u64>, clock: u64) {
-        let keys = (inode, range.start / PAGE as u64 * PAGE as u64)..(inode, range.end);
-        let dropped = self.pages.extract_if(keys, |_, baseline| baseline.filled_at <= clock);
+    /// Makes the pages in `range` bare, except those that were filled after `clock`.
+    pub(in crate::fs) fn evict(&mut self, inode: InodeId, range: &Range<u64>, clock: u64) {
+        let keys = (inode, range.start)..(inode, range.end);
+        for ((_, at), baseline) in self.pages.extract_if(keys, |_, baseline| baseline.filled_at <= clock) {
+            self.bytes -= baseline.cost();
+            self.evicted.put(inode, at, Checksum::of(baseline.bytes()));
+        }
+    }
+
+    /// This mount cuts the file, in the page cache and on the servers alike.
+    pub(in crate::fs) fn note_cut(&mut self, inode: InodeId, size: u64) {
+        self.evicted.forget(inode, &(size..u64::MAX));
+    }
+
+    /// No page of the file can be dirtied any more.
+    pub(in crate::fs) fn forget(&mut self, inode: InodeId) {
+        let dropped = self.pages.extract_if((inode, 0)..=(inode, u64::MAX), |_, _| true);
         self.bytes -= dropped.map(|(_, baseline)| baseline.cost()).sum::<usize>();
+        self.note_cut(inode, 0);
     }
 
     /// A range of one file whose baselines take up to about `bytes`. Successive calls go round all pages.
@@ -202,7 +260,7 @@ impl Baselines {
 }
 
 /// The writes that turn `before` into `after`, which are whole pages at `offset`.
-pub(super) fn differences(offset: u64, before: &Bytes, after: &Bytes) -> Vec<(u64, WriteData)> {
+fn differences(offset: u64, before: &Bytes, after: &Bytes) -> Vec<(u64, WriteData)> {
     let mut changed = Vec::new();
     for (start, (old, new)) in (0..).step_by(PAGE).zip(before.chunks(PAGE).zip(after.chunks(PAGE))) {
         changed_range(old, new).into_iter().for_each(|range| extend_runs(&mut changed, start, range));
@@ -297,7 +355,7 @@ mod tests {
         baselines.fill(FILE, 0, 2 * PAGE, &[Bytes::from(vec![7; 2 * PAGE])]);
         let clock = baselines.clock();
         baselines.fill(FILE, 0, PAGE, &[Bytes::from(vec![8; PAGE])]);
-        baselines.forget(FILE, &(0..u64::MAX), clock);
+        baselines.evict(FILE, &(0..u64::MAX), clock);
         assert_eq!(baselines.bytes(), PAGE + ENTRY_BYTES);
         assert_eq!(baselines.take_changes(FILE, 0, &vec![8; PAGE].into()).writes, []);
     }
@@ -316,16 +374,46 @@ mod tests {
     fn a_bare_page_is_compared_with_the_file_once() {
         let mut baselines = Baselines::default();
         baselines.fill(FILE, 0, 3 * PAGE, &[]);
-        baselines.forget(FILE, &(PAGE as u64..u64::MAX), baselines.clock());
+        baselines.evict(FILE, &(PAGE as u64..u64::MAX), baselines.clock());
         let mut pages = vec![0; 2 * PAGE + 100];
         (pages[1], pages[2 * PAGE + 7]) = (1, 1);
         let pages = Bytes::from(pages);
         let changes = baselines.take_changes(FILE, 0, &pages);
         assert_eq!(spans(&changes.writes), [(1, 1)]);
-        assert_eq!(changes.bare, [(PAGE as u64, pages.slice(PAGE..))]);
-        let stored = differences(PAGE as u64, &vec![0; PAGE + 100].into(), &changes.bare[0].1);
-        assert_eq!(spans(&stored), [(2 * PAGE as u64 + 7, 1)]);
+        let [run] = &changes.bare[..] else { panic!("one run is bare") };
+        let (writes, has_conflict) = run.compare(vec![0; PAGE + 100]);
+        assert_eq!((spans(&writes), has_conflict), (vec![(2 * PAGE as u64 + 7, 1)], false));
         assert!(baselines.take_changes(FILE, 0, &pages).is_empty());
+    }
+
+    #[test]
+    fn a_bare_page_never_undoes_another_mounts_write() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, 3 * PAGE, &[]);
+        baselines.evict(FILE, &(0..u64::MAX), baselines.clock());
+        let (mut pages, mut stored) = (vec![0; 3 * PAGE], vec![0; 3 * PAGE]);
+        (pages[1], pages[2 * PAGE], stored[PAGE]) = (1, 1, 2);
+        let run = baselines.take_changes(FILE, 0, &pages.into()).bare.remove(0);
+        let (writes, has_conflict) = run.compare(stored.clone());
+        assert_eq!((spans(&writes), has_conflict), (vec![(1, 1), (2 * PAGE as u64, 1)], false));
+        stored[5] = 2;
+        let (writes, has_conflict) = run.compare(stored);
+        assert_eq!((spans(&writes), has_conflict), (vec![(2 * PAGE as u64, 1)], true));
+    }
+
+    #[test]
+    fn this_mounts_own_changes_of_a_bare_page_are_no_conflict() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, 2 * PAGE, &[Bytes::from(vec![7; 2 * PAGE])]);
+        baselines.evict(FILE, &(0..u64::MAX), baselines.clock());
+        let mut stored = vec![7; PAGE + 10];
+        stored[3] = 8;
+        baselines.write_through(FILE, 3, &[8]);
+        baselines.note_cut(FILE, stored.len() as u64);
+        let mut pages = stored.clone();
+        (pages[PAGE - 1], pages[PAGE]) = (1, 1);
+        let (writes, has_conflict) = baselines.take_changes(FILE, 0, &pages.into()).bare[0].compare(stored);
+        assert_eq!((spans(&writes), has_conflict), (vec![(PAGE as u64 - 1, 2)], false));
     }
 
     #[test]
@@ -336,7 +424,7 @@ mod tests {
         }
         let mut evicted = Vec::new();
         while let Some((inode, range)) = baselines.next_victims(2 * PAGE) {
-            baselines.forget(inode, &range, baselines.clock());
+            baselines.evict(inode, &range, baselines.clock());
             evicted.push((inode.0, range));
         }
         assert_eq!(evicted, [(9, 0..8192), (9, 8192..12_288), (10, 0..8192), (10, 8192..12_288)]);

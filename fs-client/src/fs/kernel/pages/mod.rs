@@ -15,6 +15,7 @@
 mod bare;
 mod baselines;
 mod blocked;
+mod checksums;
 mod corrections;
 mod ends;
 mod exclusion;
@@ -33,7 +34,7 @@ mod views;
 mod write_back;
 mod write_through;
 
-pub(in crate::fs) use bare::DirectChange;
+pub(in crate::fs) use bare::OwnChange;
 pub(in crate::fs) use flush::Flush;
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
 pub(in crate::fs) use sizes::extension;
@@ -339,7 +340,7 @@ impl ZabFs {
     /// A descriptor of the file was released. A mapping keeps its descriptor open, and writes its pages back when it ends.
     pub(in crate::fs) fn release_pages(&self, node: &FilePages) {
         if node.mappers.get() == 0 {
-            self.pages.mappings.baselines.borrow_mut().forget(node.inode, &WHOLE_FILE, u64::MAX);
+            self.pages.mappings.baselines.borrow_mut().forget(node.inode);
             self.pages.pins.forget(node.inode);
             node.exclusion.note_unmapped();
         }
