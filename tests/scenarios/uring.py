@@ -4,13 +4,15 @@ import ctypes
 import mmap
 import os
 import struct
+import subprocess
 
 from endings import mounted
 from outages import zabfs
 from scenario import expect, main
 
 SETUP, ENTER = 425, 426
-READ, WRITE = 22, 23
+OPENAT, READ, WRITE = 18, 22, 23
+AT_FDCWD, IN_A_WORKER = -100, 1 << 4
 BLOCK = 64 << 10
 LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -26,8 +28,16 @@ class Ring:
         self.completion_head, self.completion_tail, *_, self.completions = struct.unpack_from("6I", parameters, 80)
         self.rings, self.entry = mmap.mmap(self.fd, 4096), mmap.mmap(self.fd, 64, offset=0x10000000)
 
+    def open(self, path, flags):
+        """As Node does, a thread of io_uring opens the file."""
+        name = ctypes.create_string_buffer(bytes(path))
+        return self.submit(struct.pack("BB2xiqQII32x", OPENAT, IN_A_WORKER, AT_FDCWD, 0, ctypes.addressof(name), 0, flags))
+
     def call(self, opcode, fd, buffer):
-        self.entry[:] = struct.pack("B3xiqQI36x", opcode, fd, -1, ctypes.addressof(buffer), len(buffer))
+        return self.submit(struct.pack("B3xiqQI36x", opcode, fd, -1, ctypes.addressof(buffer), len(buffer)))
+
+    def submit(self, entry):
+        self.entry[:] = entry
         at, self.count = self.completions + self.count % 2 * 16, self.count + 1
         struct.pack_into("I", self.rings, self.submission_tail, self.count)
         while struct.unpack_from("I", self.rings, self.completion_tail) != (self.count,):
@@ -37,16 +47,22 @@ class Ring:
         return result
 
 
-def keeps_positions(path):
+def keeps_positions(path, opens_in_ring=False):
     """Whether three blocks are overwritten and read one after the other."""
-    ring, wanted, buffer = Ring(), [bytes([number]) * BLOCK for number in (1, 2, 3)], ctypes.create_string_buffer(BLOCK)
+    ring, buffer = Ring(), ctypes.create_string_buffer(BLOCK)
+    opening = ring.open if opens_in_ring else os.open
     path.write_bytes(bytes(3 * BLOCK))
-    with open(path, "r+b", buffering=0) as file:
+    for writing, reading in ((os.O_RDWR, os.O_RDWR), (os.O_WRONLY, os.O_RDONLY)):
+        wanted, writer = [os.urandom(BLOCK) for _ in range(3)], opening(path, writing)
         for block in wanted:
-            expect(ring.call(WRITE, file.fileno(), ctypes.create_string_buffer(block, BLOCK)), BLOCK, "a write")
-        file.seek(0)
-        found = [buffer.raw[: ring.call(READ, file.fileno(), buffer)] for _ in wanted]
-    return found == wanted and path.read_bytes() == b"".join(wanted)
+            expect(ring.call(WRITE, writer, ctypes.create_string_buffer(block, BLOCK)), BLOCK, "a write")
+        reader = opening(path, reading)
+        found = [ctypes.string_at(buffer, ring.call(READ, reader, buffer)) for _ in wanted]
+        os.close(writer)
+        os.close(reader)
+        if found != wanted or path.read_bytes() != b"".join(wanted):
+            return False
+    return True
 
 
 def is_reported(directory, command):
@@ -66,7 +82,39 @@ def positions_are_right_or_reported(a, b, command):
     for directory in (a, b):
         found = keeps_positions(directory / "file"), not is_reported(directory, command)
         expect(found, (results["noasync_dio"],) * 2, "right positions, and no report, by default")
+        expect(keeps_positions(directory / "file", opens_in_ring=True), True, "right positions if io_uring opens the file")
+    with mounted(b, command, "write_through=always") as (_, directory):
+        expect(keeps_positions(directory / "always"), True, "right positions with write_through=always")
     print(results)
+
+
+def positions_are_right(a, _):
+    expect(keeps_positions(a / "file"), True, "right positions")
+
+
+NODE = """
+const fs = require('fs'), assert = require('assert'), [path, other] = process.argv.slice(1);
+(async () => {
+    for (const size of [3000000, 70000, 1500000]) {
+        const wanted = require('crypto').randomBytes(size);
+        await fs.promises.writeFile(path, wanted);
+        const streamed = [];
+        for await (const part of fs.createReadStream(other, { end: 2 * size })) streamed.push(part);
+        for (const found of [Buffer.concat(streamed), await fs.promises.readFile(other), fs.readFileSync(path)]) {
+            assert(found.equals(wanted), `a new file of ${size} bytes`);
+        }
+        const file = await fs.promises.open(other, 'r+');
+        for (let at = 0; at < size; at += 50000) await file.write(wanted.subarray(at, at + 50000).reverse());
+        await file.close();
+        assert((await fs.promises.readFile(path)).equals(wanted), `a rewritten file of ${size} bytes`);
+    }
+})();
+"""
+
+
+def node_reads_and_rewrites(a, b, node):
+    for here, there in ((a, b), (b, a), (a, a), (b, b)):
+        subprocess.run([node, "-e", NODE, here / "file", there / "file"], check=True)
 
 
 if __name__ == "__main__":

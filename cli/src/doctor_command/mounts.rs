@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const CHECK: &str = "mount";
 /// `.zabfs/status` answers within a second, whatever the servers do.
-const PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Of the mounts of `cluster`, or of all if that is not known.
 pub(super) fn check(cluster: Option<&str>) -> Vec<Finding> {
@@ -60,7 +60,7 @@ fn judge(mount: &MountInfo, status: &str, has_helper: bool) -> Vec<Finding> {
         .lines()
         .find_map(|line| line.strip_prefix("  kernel: ").filter(|limit| limit.starts_with("io_uring")))
     {
-        let cure = "Have programs give offsets, and run Node with UV_USE_IO_URING=0.";
+        let cure = "Have programs give offsets, or mount with -o write_through=always.";
         findings.push(Finding::warning(CHECK, format!("{shown}: {limit}"), cure));
     }
     if !is_block && !has_helper {

@@ -95,6 +95,9 @@ impl ZabFs {
         // Who begins again where a killed program was reads nothing that still changes.
         self.outlast_changes(node).await;
         let truncates = truncation.is_some();
+        if truncates {
+            self.pages.note_truncation(self.inode(node), 0);
+        }
         let truncation = truncation.map(|change| (change, opening.kill_suid_gid));
         let file = self.engine.open(self.inode(node), opening.mode(), truncation).await?;
         if truncates {
@@ -227,11 +230,13 @@ impl ZabFs {
         let file = FileHandle::new(open, node, flags);
         file.users.set([request.pid; 2]);
         file.is_seen.set(self.note_opener(&file.pages, request));
-        file.writes_through.set(WriteThrough::suits(self, &file));
+        let saves_position = !is_cached && WriteThrough::saves_position(self, &file, request.pid);
+        file.writes_through.set(saves_position && file.open.may_write() || WriteThrough::suits(self, &file));
         let is_cached = is_cached || file.writes_through.get();
         file.is_cached.set(is_cached);
         file.opened_at_fill.set(self.fill_clock());
-        let flags = if is_cached { 0 } else { self.page_cache_flags(&file).unwrap_or(FILE_FLAGS) };
+        let flags =
+            if is_cached { 0 } else { self.page_cache_flags(&file, saves_position).unwrap_or(FILE_FLAGS) };
         file.reads_pages.set(flags & fopen::DIRECT_IO == 0);
         file.count_reader();
         self.handles.insert(number, Handle::File(file));
@@ -239,14 +244,15 @@ impl ZabFs {
     }
 
     /// The flags of a read-only descriptor, if it uses the page cache.
-    fn page_cache_flags(&self, file: &FileHandle) -> Option<u32> {
+    fn page_cache_flags(&self, file: &FileHandle, saves_position: bool) -> Option<u32> {
         let node = &file.pages;
         if file.open.may_write() || file.flags & libc::O_TRUNC != 0 {
             return None;
         }
         // No other descriptor can be mapped there.
-        let is_forced = self.kernel.limitations().no_shared_mappings
+        let is_for_mapping = self.kernel.limitations().no_shared_mappings
             && (!self.names.lending.is_off() || self.pages.writes_through.get() == WriteThroughScope::All);
+        let is_forced = is_for_mapping || saves_position;
         if !is_forced && !self.suits_page_cache(file) {
             return None;
         }

@@ -167,7 +167,7 @@ impl Limitations {
     pub(crate) fn position_limit(&self) -> Option<String> {
         let cause = if self.queues_calls { "unless the mount has -o noasync_dio" } else { "on this kernel" };
         self.loses_positions
-            .then(|| format!("io_uring without offsets reads and overwrites the wrong bytes {cause}"))
+            .then(|| format!("io_uring without offsets reads and overwrites the wrong bytes {cause}, on descriptors that bypass the page cache"))
     }
 
     /// A sentence for each limit that programs may meet.

@@ -51,7 +51,7 @@ impl ZabFs {
             limitations
         });
         if let Some(limit) = self.kernel.limitations().position_limit() {
-            tracing::warn!("{limit}; run Node with UV_USE_IO_URING=0");
+            tracing::warn!("{limit}; have programs give offsets, or mount with -o write_through=always");
         }
     }
 

@@ -8,7 +8,7 @@ use super::sharing::Usage;
 use crate::engine::LockClass;
 use crate::fs::{FileHandle, ZabFs};
 use crate::fuse::{Interrupt, Operation};
-use crate::os;
+use crate::{callers, os};
 use protocol::meta::LockRequest;
 use protocol::mutant;
 use std::cell::RefCell;
@@ -60,6 +60,15 @@ impl<'a> WriteThrough<'a> {
                     && (file.flags & libc::O_DIRECT == 0 || fs.kernel.limitations().no_shared_mappings)
             }
         }
+    }
+
+    /// Whether a new descriptor has to use the page cache, because io_uring would not advance its position otherwise.
+    pub(in crate::fs) fn saves_position(fs: &ZabFs, file: &FileHandle, opener: u32) -> bool {
+        // The kernel names the threads of io_uring so.
+        let uses_io_uring = || callers::command_of(opener).starts_with("iou-");
+        fs.kernel.limitations().loses_positions
+            && file.flags & (libc::O_APPEND | libc::O_DIRECT) == 0
+            && (fs.pages.writes_through.get() == Scope::All || uses_io_uring())
     }
 
     /// Names the option in the log if a descriptor that is released may have been opened for a mapping which the kernel refused.
