@@ -1,6 +1,7 @@
 //! `zabfs doctor`: checks this host and its way to the cluster. It changes nothing.
 
 mod certificates;
+mod exports;
 mod host;
 mod mounts;
 mod network;
@@ -102,6 +103,7 @@ impl DoctorCommand {
             .ok()
             .and_then(|client| Identity::load(&client.identity).ok());
         findings.extend(mounts::check(identity.map(|identity| identity.me().cluster.to_string()).as_deref()));
+        findings.extend(exports::check());
         findings.extend(network::check(&self.client)?);
         if self.json {
             println!("{}", serde_json::to_string_pretty(&findings)?);
