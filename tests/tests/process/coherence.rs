@@ -314,6 +314,21 @@ if os.stat(there).st_mtime != 1000: sys.exit('the time that was set is gone')
 fn mapped_pages(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster()?;
     let (a, b) = (scene.mount(&cluster, "a")?, scene.mount(&cluster, "b")?);
+    cut_mappings(&a, &b)
+}
+
+/// The checks that need nothing but two mounts, and no particular kernel.
+pub(crate) fn between(a: &Path, b: &Path) -> anyhow::Result<()> {
+    for (round, (here, there)) in (0..).zip([(a, b), (b, a)]) {
+        names(here, there, round)?;
+        contents(here, there, round)?;
+        open_handles(here, there, round)?;
+    }
+    large_file(a, b, 0)?;
+    cut_mappings(a, b)
+}
+
+fn cut_mappings(a: &Path, b: &Path) -> anyhow::Result<()> {
     for size in ["8192", "5000000"] {
         let mut program = Command::new("python3");
         program.args(["-c", MAPPED]).args([a.join(size), b.join(size)]).arg(size);

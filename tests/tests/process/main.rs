@@ -27,6 +27,7 @@ mod hosts;
 mod illness;
 mod install;
 mod joining;
+mod kernels;
 mod kubernetes;
 mod library;
 mod load;
@@ -93,6 +94,9 @@ impl Test {
 }
 
 fn main() -> anyhow::Result<ExitCode> {
+    if let Some(checked) = kernels::run_if_guest() {
+        return checked.map(|()| ExitCode::SUCCESS);
+    }
     let plan = Plan::from_environment()?;
     let tests = planned(&plan);
     if let Some(status) = supervisor::run_if_child(&tests, &plan) {
@@ -129,6 +133,7 @@ fn planned(plan: &Plan) -> Vec<Test> {
         .chain(cold::LONG_TESTS)
         .chain(released::LONG_TESTS)
         .chain(kubernetes::LONG_TESTS)
+        .chain(kernels::LONG_TESTS)
         .filter(|_| plan.size != Size::Ci);
     rows().chain(long).flat_map(in_modes).collect()
 }
