@@ -170,6 +170,22 @@ def test_file_locks_and_waits_in_a_view_end_with_its_token(a, b, lock):
         os.close(awaited)
 
 
+def test_processes_that_share_a_descriptor_take_turns_with_fcntl(a, b):
+    def in_a_child(*calls):
+        if not (child := os.fork()):
+            os._exit(any(error_of(fcntl.lockf, held, how) != wanted for how, wanted in calls))
+        assert os.waitpid(child, 0)[1] == 0
+
+    with (a / ".zabfs/locks/forked").open("rb+") as held:
+        fcntl.lockf(held, fcntl.LOCK_EX)
+        in_a_child((fcntl.LOCK_EX | fcntl.LOCK_NB, "EAGAIN"), (fcntl.LOCK_UN, "ok"))
+        assert try_open(b / ".zabfs/locks/forked") == "EAGAIN"
+        fcntl.lockf(held, fcntl.LOCK_UN)
+        # It ends without unlocking.
+        in_a_child((fcntl.LOCK_EX, "ok"))
+        fcntl.lockf(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
 def test_kazoo_and_mounts_queue_for_one_lock(a, b, spawn):
     with session() as zk:
         lock = zk.Lock("/.zabfs/locks/mixed", "kazoo:1")

@@ -6,6 +6,7 @@
 //! [`PARKED_FOR`] keeps its place. The holder reads its fencing token; whoever opens it read-only reads who holds it
 //! and who waits.
 
+use super::flock::Sharers;
 use super::lines::LinesHandle;
 use super::listing::Item;
 use super::nodes::Report;
@@ -22,7 +23,7 @@ use crate::watch;
 use bytes::Bytes;
 use protocol::meta::{LockRequest, LockResource};
 use protocol::{EntryName, Errno, InodeId};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -43,9 +44,12 @@ pub(crate) struct SpecialHandle {
     pub(super) what: What,
     /// What its reader gets.
     pub(super) text: RefCell<Bytes>,
+    /// Where a read at offset 0 goes on, if the kernel does not advance the position.
+    pub(super) position: Cell<Option<u64>>,
     standing: watch::Sender<Standing>,
     /// Held by the lock call that waits on this descriptor.
     pub(super) turn: Rc<Mutex<()>>,
+    pub(super) sharers: Rc<Sharers>,
 }
 
 /// What has become of a handle's lock.
@@ -83,7 +87,16 @@ pub(super) enum What {
 impl SpecialHandle {
     pub(super) fn new(what: What) -> Self {
         let standing = watch::Sender::new(Standing::Held);
-        Self { number: 0, inode: InodeId(0), what, text: RefCell::default(), standing, turn: Rc::default() }
+        Self {
+            number: 0,
+            inode: InodeId(0),
+            what,
+            text: RefCell::default(),
+            position: Cell::default(),
+            standing,
+            turn: Rc::default(),
+            sharers: Rc::default(),
+        }
     }
 
     /// As handle `number` of a file.
@@ -93,7 +106,11 @@ impl SpecialHandle {
 
     /// The same descriptor, once it has taken a lock.
     pub(super) fn with(&self, lock: What) -> Self {
-        Self { turn: self.turn.clone(), ..Self::new(lock).on(self.number, self.inode.0) }
+        Self {
+            turn: self.turn.clone(),
+            sharers: self.sharers.clone(),
+            ..Self::new(lock).on(self.number, self.inode.0)
+        }
     }
 
     /// Whether it holds its lock, and exclusively if that is wanted.

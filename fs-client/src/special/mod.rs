@@ -177,7 +177,11 @@ impl ZabFs {
                 if flags as i32 & libc::O_TRUNC != 0 {
                     self.special.nodes.borrow_mut().note_changed(id);
                 }
-                self.special_open(request, node, flags, interrupt).await.map(Reply::Opened)
+                let opened = self.special_open(request, node, flags, interrupt).await?;
+                if self.kernel.loses_position_of(request.pid) {
+                    self.special_handle(opened.handle)?.position.set(Some(0));
+                }
+                Ok(Reply::Opened(opened))
             }
             // Every other name that can be opened exists already.
             Operation::Create { name, flags, mode, umask, .. } => match node {
@@ -215,8 +219,10 @@ impl ZabFs {
             Operation::Poll { handle, poll_handle, events, notify } => {
                 self.special_poll(handle, events, notify.then_some(poll_handle)).await.map(Reply::Poll)
             }
-            Operation::Flush { handle, .. } => {
-                match &self.special_handle(handle)?.what {
+            Operation::Flush { handle, lock_owner } => {
+                let special = self.special_handle(handle)?;
+                special.sharers.leave(lock_owner);
+                match &special.what {
                     What::Queue(queue) => queue.flush(request.pid),
                     What::Lines(lines) => lines.flush(request.pid),
                     _ => {}
@@ -404,8 +410,10 @@ impl ZabFs {
 
     fn special_opened(&self, number: u64, node: u64, what: What) -> Opened {
         let node = self.special.node(node).map_or(node, |known| sizes::inode_number(node, &known).0);
+        // FLUSH tells of a process that ends without unlocking.
+        let flushes = if matches!(what, What::Lock { .. } | What::LockState(_)) { 0 } else { fopen::NOFLUSH };
         self.handles.insert(number, Handle::Special(Rc::new(SpecialHandle::new(what).on(number, node))));
-        Opened { handle: number, flags: fopen::DIRECT_IO | fopen::NOFLUSH }
+        Opened { handle: number, flags: fopen::DIRECT_IO | flushes }
     }
 
     fn special_handle(&self, number: u64) -> Result<Rc<SpecialHandle>, Errno> {
@@ -418,6 +426,8 @@ impl ZabFs {
     async fn special_read(self: &Rc<Self>, handle: u64, offset: u64, size: u32) -> Result<Reply, Errno> {
         let special = self.special_handle(handle)?;
         special.check()?;
+        let position = special.position.get().filter(|_| offset == 0);
+        let offset = position.unwrap_or(offset);
         // What a reader gets in pieces is of one moment: the one of its first piece.
         if let What::Value(value) = &special.what {
             special.text.replace(value.clone());
@@ -450,6 +460,9 @@ impl ZabFs {
             special.text.replace(Bytes::from(text));
         }
         let text = special.text.borrow();
+        if position.is_some() {
+            special.position.set(Some((text.len() as u64).min(offset + u64::from(size))));
+        }
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(text.len());
         let end = start.saturating_add(size as usize).min(text.len());
         Ok(Reply::Data(text.slice(start..end)))
