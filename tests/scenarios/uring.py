@@ -8,7 +8,7 @@ import subprocess
 
 from endings import mounted
 from outages import zabfs
-from scenario import expect, main
+from scenario import expect, main, named_lock
 
 SETUP, ENTER = 425, 426
 OPENAT, READ, WRITE = 18, 22, 23
@@ -72,6 +72,28 @@ def is_reported(directory, command):
     return found[0]
 
 
+def read_to_the_end(path, flags=os.O_RDONLY):
+    ring, buffer, parts = Ring(), ctypes.create_string_buffer(BLOCK), list[bytes]()
+    fd = ring.open(path, flags)
+    while part := ctypes.string_at(buffer, ring.call(READ, fd, buffer)):
+        parts.append(part)
+        expect(len(parts) < 10, True, f"whether {path} ends")
+    os.close(fd)
+    return b"".join(parts)
+
+
+def other_files_keep_positions(directory, command):
+    """If io_uring opens them."""
+    root, wanted = directory.parent, (directory / "file").read_bytes()
+    expect(read_to_the_end(directory / "file", os.O_RDWR | os.O_APPEND) == wanted, True, "a file for appending")
+    zabfs(command, "snapshot", "create", f"/{directory.name}", root.name).check_returncode()
+    expect(read_to_the_end(directory / ".snap" / root.name / "file") == wanted, True, "a snapshot's file")
+    expect(read_to_the_end(root / ".zabfs/status").count(b"  sync: "), 1, "a special file")
+    with open(named_lock(directory, "view"), "r+") as lock:
+        inside = root / ".zabfs/fenced/view" / lock.read().strip() / directory.name
+        expect(keeps_positions(inside / "file", opens_in_ring=True), True, "right positions in a fenced view")
+
+
 def positions_are_right_or_reported(a, b, command):
     """A mount may blame the kernel only if it is no better off without `FUSE_ASYNC_DIO`."""
     results = {}
@@ -83,6 +105,7 @@ def positions_are_right_or_reported(a, b, command):
         found = keeps_positions(directory / "file"), not is_reported(directory, command)
         expect(found, (results["noasync_dio"],) * 2, "right positions, and no report, by default")
         expect(keeps_positions(directory / "file", opens_in_ring=True), True, "right positions if io_uring opens the file")
+        other_files_keep_positions(directory, command)
     with mounted(b, command, "write_through=always") as (_, directory):
         expect(keeps_positions(directory / "always"), True, "right positions with write_through=always")
     print(results)

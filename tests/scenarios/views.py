@@ -1,5 +1,7 @@
 """Files in a fenced view that change outside it, for callers that the mount sees and for those that it does not."""
 
+import fcntl
+import mmap
 import multiprocessing
 import os
 from contextlib import contextmanager
@@ -22,6 +24,22 @@ def a_store_outlasts_a_starved_chmod(a, b, command):
     with views(a, b, command) as both:
         for name, view in both:
             store_beside_chmod(view / name, b)
+
+
+def a_mapping_writes_only_its_stores_and_follows_locks(a, b, command):
+    with views(a, b, command) as both:
+        for name, view in both:
+            (b / name).write_bytes(b"." * 10_000)
+            with open(view / name, "r+b") as here, mmap.mmap(here.fileno(), 0) as pages, open(b / name, "r+b", 0) as there:
+                pages[0] = ord("m")
+                os.pwrite(there.fileno(), b"w", 1)
+                pages.flush()
+                expect(os.pread(there.fileno(), 3, 0), b"mw.", f"a page that the {name} mapping and a write changed")
+                os.pwrite(there.fileno(), b"x", 2)
+                fcntl.flock(here, fcntl.LOCK_EX)
+                pages[3] = pages[2]
+                fcntl.flock(here, fcntl.LOCK_UN)
+                expect(os.pread(there.fileno(), 5, 0), b"mwxx.", f"the {name} mapping's copy under a lock")
 
 
 def sizes_follow(a, b, command):

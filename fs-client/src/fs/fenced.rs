@@ -7,6 +7,7 @@
 
 use super::kernel::fence::Effect;
 use super::kernel::names::Named;
+use super::kernel::pages::ViewMappings;
 use super::open::FILE_FLAGS;
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::operation::{LockKind, LockRequest};
@@ -218,7 +219,12 @@ impl ZabFs {
         }
         let passed = (Effect::of(&operation) == Effect::Changes).then(|| self.views.pass(request, view));
         let (named, removed) = (Named::by(request.node, &operation), removed_names(request.node, &operation));
-        let answer = self.answer_here(request, operation, interrupt).await;
+        let answer = match (operation, self.special.id(&Node::Fenced(view, request.node))) {
+            (Operation::Write(write), Some(node)) if write.from_cache => {
+                Box::pin(ViewMappings(self).write_back(node, write, &interrupt)).await
+            }
+            (operation, _) => self.answer_here(request, operation, interrupt).await,
+        };
         if passed.is_some() {
             // The kernel has another inode for the ordinary path, and does not know that this one has changed.
             self.kernel.invalidate_attributes(request.node);
@@ -251,14 +257,15 @@ impl ZabFs {
         })
     }
 
-    /// No recall reaches the pages of a view, so its files bypass the page cache in every cache mode.
+    /// No recall reaches the pages of a view, so its files bypass the page cache in every cache mode. Where io_uring needs
+    /// that cache, the kernel asks for the mtime before each read.
     fn opened_in_view(&self, opened: Opened) -> Opened {
         let Ok(file) = self.handles.file(opened.handle) else { return opened };
         file.is_cached.set(false);
         file.writes_through.set(false);
         file.reads_pages.set(false);
         file.count_reader();
-        Opened { flags: FILE_FLAGS, ..opened }
+        Opened { flags: if file.saves_position.get() { 0 } else { FILE_FLAGS }, ..opened }
     }
 
     /// Turns an operation in a view into the one outside. Returns the size of the answer if it was a READDIRPLUS.
@@ -273,9 +280,8 @@ impl ZabFs {
             }
             // The kernel then reads and writes, through the gate of each file.
             Operation::CopyFileRange { .. } => return Err(Errno::EOPNOTSUPP),
-            // The view's pages are its own. They are read and written back whole, like any other data.
+            // The view's pages are its own. They are read like any other data.
             Operation::Read { lock_owner, .. } => *lock_owner = lock_owner.or(Some(0)),
-            Operation::Write(write) if write.from_cache => (write.from_cache, write.flags) = (false, 0),
             Operation::ReadDir { size, plus: plus @ true, .. } => {
                 *plus = false;
                 // An entry without attributes takes about a quarter of the space.

@@ -32,6 +32,8 @@ pub(crate) struct FileHandle {
     pub(super) writes_through: Cell<bool>,
     /// At least `read` goes through the page cache.
     pub(super) reads_pages: Cell<bool>,
+    /// The kernel has to treat it as cached, or io_uring would not advance its position.
+    pub(super) saves_position: Cell<bool>,
     /// A WRITE has come through it.
     pub(super) has_written: Cell<bool>,
     /// It counts among the file's cached readers.
@@ -60,6 +62,7 @@ impl FileHandle {
             is_cached: Cell::new(false),
             writes_through: Cell::new(false),
             reads_pages: Cell::new(false),
+            saves_position: Cell::new(false),
             has_written: Cell::new(false),
             is_reader: Cell::new(false),
             is_seen: Cell::new(false),

@@ -103,7 +103,7 @@ impl ZabFs {
         if truncates {
             self.sizes().note_cut(node, 0);
         }
-        let keeps_mapped = !truncates && self.has_mapped_pages(file.inode());
+        let keeps_mapped = !truncates && self.may_be_mapped(file.inode());
         let mut opened = self.register(opening, file.clone());
         if opened.flags & fopen::KEEP_CACHE == 0 && !opening.has(libc::O_DIRECT) {
             self.engine.contents.expect_read(&file);
@@ -113,7 +113,7 @@ impl ZabFs {
         {
             opened.flags &= !fopen::KEEP_CACHE;
         }
-        if keeps_mapped && self.has_mapped_pages(file.inode()) {
+        if keeps_mapped && self.may_be_mapped(file.inode()) {
             opened.flags |= fopen::KEEP_CACHE;
             // The kernel drops them when a direct descriptor is mapped.
             if opened.flags & fopen::DIRECT_IO == 0 {
@@ -127,9 +127,10 @@ impl ZabFs {
         Ok(opened)
     }
 
-    /// Whether a program may be storing into pages of the file that are current. An `open` has to leave them.
-    fn has_mapped_pages(&self, inode: InodeId) -> bool {
-        self.pages.find(inode).is_some_and(|node| node.may_be_dirty() && self.is_current(&node))
+    /// Whether a program may be storing into pages of the file, by the time the kernel has the reply. An `open` has to leave them,
+    /// unless it is what makes them current.
+    fn may_be_mapped(&self, inode: InodeId) -> bool {
+        self.pages.find(inode).is_some_and(|node| node.mappers.get() > 0 && node.cached_pages.are_leased())
             && !self.handles.has_lost_locks(inode)
     }
 
@@ -231,12 +232,12 @@ impl ZabFs {
         file.users.set([request.pid; 2]);
         file.is_seen.set(self.note_opener(&file.pages, request));
         let saves_position = !is_cached && WriteThrough::saves_position(self, &file, request.pid);
+        file.saves_position.set(saves_position);
         file.writes_through.set(saves_position && file.open.may_write() || WriteThrough::suits(self, &file));
         let is_cached = is_cached || file.writes_through.get();
         file.is_cached.set(is_cached);
         file.opened_at_fill.set(self.fill_clock());
-        let flags =
-            if is_cached { 0 } else { self.page_cache_flags(&file, saves_position).unwrap_or(FILE_FLAGS) };
+        let flags = if is_cached { 0 } else { self.page_cache_flags(&file).unwrap_or(FILE_FLAGS) };
         file.reads_pages.set(flags & fopen::DIRECT_IO == 0);
         file.count_reader();
         self.handles.insert(number, Handle::File(file));
@@ -244,7 +245,7 @@ impl ZabFs {
     }
 
     /// The flags of a read-only descriptor, if it uses the page cache.
-    fn page_cache_flags(&self, file: &FileHandle, saves_position: bool) -> Option<u32> {
+    fn page_cache_flags(&self, file: &FileHandle) -> Option<u32> {
         let node = &file.pages;
         if file.open.may_write() || file.flags & libc::O_TRUNC != 0 {
             return None;
@@ -252,7 +253,7 @@ impl ZabFs {
         // No other descriptor can be mapped there.
         let is_for_mapping = self.kernel.limitations().no_shared_mappings
             && (!self.names.lending.is_off() || self.pages.writes_through.get() == WriteThroughScope::All);
-        let is_forced = is_for_mapping || saves_position;
+        let is_forced = is_for_mapping || file.saves_position.get();
         if !is_forced && !self.suits_page_cache(file) {
             return None;
         }
@@ -311,6 +312,10 @@ impl ZabFs {
         file.reads_pages.set(false);
         file.count_reader();
         self.release_pages(&file.pages);
+        file.view_pages
+            .get()
+            .into_iter()
+            .for_each(|pages| super::kernel::pages::ViewMappings(self).release(pages));
         self.names.references.check_soon(file.inode());
         self.lift_fence(number);
         self.engine.close(&file.open);

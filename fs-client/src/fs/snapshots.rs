@@ -96,7 +96,10 @@ impl ZabFs {
                 if flags & super::open::OPEN_TO_EXECUTE != 0 {
                     self.check_unprivileged(request).await?;
                 }
-                let has_pages = self.meta.writes_behind() || self.kernel.limitations().no_shared_mappings;
+                let limitations = self.kernel.limitations();
+                let has_pages = self.meta.writes_behind()
+                    || limitations.no_shared_mappings
+                    || limitations.loses_positions;
                 Ok(Reply::Opened(Opened {
                     handle: self.engine.files.next_number(),
                     flags: fopen::NOFLUSH | if has_pages { fopen::KEEP_CACHE } else { fopen::DIRECT_IO },

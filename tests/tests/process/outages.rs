@@ -178,6 +178,7 @@ fn views(scene: &Scene) -> anyhow::Result<()> {
         "permissions_hold_beside_a_writer",
         "a_new_file_opens_in_another_directory",
         "a_store_outlasts_a_starved_chmod",
+        "a_mapping_writes_only_its_stores_and_follows_locks",
     ]
     .into_iter()
     .try_for_each(|case| stage.play("views", case, &[&command]))

@@ -86,6 +86,12 @@ impl Kernel {
         self.limitations.get()
     }
 
+    /// Whether a thread belongs to io_uring, which does not advance the positions of direct descriptors here.
+    pub(crate) fn loses_position_of(&self, opener: u32) -> bool {
+        // The kernel names those threads so.
+        self.limitations().loses_positions && crate::callers::command_of(opener).starts_with("iou-")
+    }
+
     /// Has the kernel write back and drop the node's pages that touch `range`.
     pub(in crate::fs) async fn invalidate(&self, node: u64, range: Range<u64>) -> io::Result<()> {
         if let Some(model) = self.model.get() {

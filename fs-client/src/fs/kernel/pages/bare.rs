@@ -91,7 +91,7 @@ impl Comparison {
 
     /// What a mapping changed in these runs of pages.
     pub(super) async fn run(self, fs: &Rc<ZabFs>, runs: &[BareRun]) -> Result<Vec<(u64, WriteData)>, Errno> {
-        let (inode, mut writes) = (self.0.inode, Vec::new());
+        let (inode, mut writes) = (fs.file_of(fs.node_id(self.0.inode)), Vec::new());
         for run in runs {
             let stored = fs.engine.contents.read_inode(inode, run.offset, run.length() as u32).await?;
             let (changes, has_conflict) = run.compare(stored.concat());

@@ -7,7 +7,6 @@
 
 use super::sharing::Usage;
 use super::{FilePages, Flush, WHOLE_FILE};
-use crate::backoff::Backoff;
 use crate::fs::ZabFs;
 use std::cell::Cell;
 use std::pin::Pin;
@@ -128,21 +127,28 @@ impl Keeper {
         let (fs, node, exclusion) = (&self.fs, &self.node, &self.node.exclusion);
         exclusion.set(Stage::Held);
         let tenure = async {
-            let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(4));
-            let filling = async {
-                while node.padding().is_filling(WHOLE_FILE) {
-                    backoff.wait().await;
-                }
-            };
-            let _ = timeout(FILLS_TIMEOUT, filling).await;
-            sleep(TENURE_MIN).await;
+            recalled.await;
+            let _ = timeout(FILLS_TIMEOUT, self.outwait_faults()).await;
         };
         tokio::select! {
             biased;
             () = exclusion.until(|| node.mappers.get() == 0) => exclusion.set(Stage::Draining),
-            _ = async { tokio::join!(recalled, tenure) } => self.give_way().await,
+            () = tenure => self.give_way().await,
         }
         fs.settle_invalidated(node).await;
+    }
+
+    /// The kernel faults in the buffer of a `read` before it sends the READ, so a run of faults may have pinned its pages.
+    async fn outwait_faults(&self) {
+        let (node, pages) = (&self.node, &self.node.cached_pages);
+        loop {
+            let fills = pages.fills();
+            sleep(TENURE_MIN).await;
+            let goes_on = pages.fills() > fills || node.padding().is_filling(WHOLE_FILE);
+            if !goes_on || node.pinned.is_likely() || !self.fs.is_current(node) {
+                return;
+            }
+        }
     }
 
     async fn give_way(&self) {

@@ -30,6 +30,7 @@ mod rivals;
 mod sharing;
 mod sizes;
 mod unseen;
+mod view_mappings;
 mod views;
 mod write_back;
 mod write_through;
@@ -38,6 +39,7 @@ pub(in crate::fs) use bare::OwnChange;
 pub(in crate::fs) use flush::Flush;
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
 pub(in crate::fs) use sizes::extension;
+pub(in crate::fs) use view_mappings::ViewMappings;
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 pub(crate) use write_through::Scope as WriteThroughScope;
 pub(in crate::fs) use write_through::WriteThrough;
@@ -139,6 +141,8 @@ struct Mappings {
     baselines: RefCell<Baselines>,
     /// Open files that were read into the page cache.
     files: RefCell<BTreeSet<InodeId>>,
+    /// The same for the nodes of views.
+    views: RefCell<BTreeSet<InodeId>>,
     threads: Semaphore,
 }
 
@@ -147,6 +151,7 @@ impl Default for Mappings {
         Self {
             baselines: RefCell::default(),
             files: RefCell::default(),
+            views: RefCell::default(),
             threads: Semaphore::new(THREADS_MAX),
         }
     }
@@ -224,6 +229,11 @@ impl CachedPages {
     /// Whether another mount may have changed pages that the kernel still has.
     pub(in crate::fs) fn are_stale(&self) -> bool {
         self.stale.get() > 0
+    }
+
+    /// Whether all were filled under a lease, and it has not been recalled.
+    pub(in crate::fs) fn are_leased(&self) -> bool {
+        !self.are_stale() && self.unleased.get() <= self.dropped.get()
     }
 
     fn begin_stale(&self) {
@@ -379,6 +389,7 @@ impl ZabFs {
             for invalidation in running {
                 let _ = invalidation.await;
             }
+            ViewMappings(self).refresh(locked, users).await;
         };
         tokio::select! {
             biased;
@@ -417,6 +428,7 @@ impl ZabFs {
         let mut flushing = pin!(async {
             let caller = unlocking.users.last().copied().unwrap_or_default();
             Flush::new(self).by(caller).in_generation(unlocking.generation).run(&covered).await;
+            ViewMappings(self).refresh(locked, &unlocking.users).await;
             is_flushed.set(true);
             self.settle_pages().await;
         });
@@ -444,10 +456,7 @@ impl ZabFs {
     /// Whether a lease says that nobody else has changed the file since the kernel's pages were filled.
     pub(in crate::fs) fn is_current(&self, node: &FilePages) -> bool {
         let pages = &node.cached_pages;
-        !pages.are_there()
-            || !pages.are_stale()
-                && pages.unleased.get() <= pages.dropped.get()
-                && self.meta.has_current_pages(node.inode)
+        !pages.are_there() || pages.are_leased() && self.meta.has_current_pages(node.inode)
     }
 
     /// The cached files that a lock may protect, if they are meant: `locked` and those that the processes `users` map shared.

@@ -1,6 +1,6 @@
 //! Puts the requests of a [view](crate::fs::fenced) through the same order of sizes as any other, under the view's nodes.
 
-use super::extension;
+use super::{ViewMappings, extension};
 use crate::fs::kernel::names::Named;
 use crate::fs::open::Opening;
 use crate::fs::{Answer, UNCACHED, ViewId, ZabFs};
@@ -42,7 +42,20 @@ impl ZabFs {
             attr.size =
                 Box::pin(self.impose_size(pid, as_node(node, *attr), is_truncation, &caller)).await.size;
         };
+        if let Operation::Write(write) = &operation
+            && !write.from_cache
+            && self.handles.file(write.handle).is_ok_and(|file| file.saves_position.get())
+        {
+            ViewMappings(self).note_write_through(id, write.offset, &write.data);
+        }
         let reply = match operation {
+            Operation::Read { offset, size, lock_owner: None, .. } => {
+                let reply = run(operation).await?;
+                if let (Reply::DataParts(parts), false) = (&reply, caller.is_abandoned()) {
+                    ViewMappings(self).note_fill(id, offset, size, parts);
+                }
+                reply
+            }
             Operation::GetAttr { handle } => {
                 return self.stat_in_view(view, request, handle, Reply::Attributes).await;
             }

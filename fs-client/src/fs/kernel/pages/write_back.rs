@@ -122,7 +122,7 @@ pub(super) struct WriteBack {
 }
 
 impl WriteBack {
-    fn begin(node: Rc<FilePages>, range: ops::Range<u64>) -> Self {
+    pub(super) fn begin(node: Rc<FilePages>, range: ops::Range<u64>) -> Self {
         let all = &node.write_backs;
         let number = all.begun.replace(all.begun.get() + 1);
         all.under_way.borrow_mut().insert(number, range.clone());
@@ -130,7 +130,7 @@ impl WriteBack {
     }
 
     /// Waits for what it overwrites.
-    async fn turn(&self) {
+    pub(super) async fn turn(&self) {
         self.node.write_backs.outlast(self.number, &self.range).await;
     }
 }

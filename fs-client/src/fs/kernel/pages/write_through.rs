@@ -8,7 +8,7 @@ use super::sharing::Usage;
 use crate::engine::LockClass;
 use crate::fs::{FileHandle, ZabFs};
 use crate::fuse::{Interrupt, Operation};
-use crate::{callers, os};
+use crate::os;
 use protocol::meta::LockRequest;
 use protocol::mutant;
 use std::cell::RefCell;
@@ -63,12 +63,15 @@ impl<'a> WriteThrough<'a> {
     }
 
     /// Whether a new descriptor has to use the page cache, because io_uring would not advance its position otherwise.
+    /// An opener that the mount cannot see may be a thread of io_uring.
     pub(in crate::fs) fn saves_position(fs: &ZabFs, file: &FileHandle, opener: u32) -> bool {
-        // The kernel names the threads of io_uring so.
-        let uses_io_uring = || callers::command_of(opener).starts_with("iou-");
+        let is_always = fs.pages.writes_through.get() == Scope::All && file.flags & libc::O_APPEND == 0;
+        // An append needs no position, and is atomic only if it is direct.
+        let only_appends = file.flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND;
         fs.kernel.limitations().loses_positions
-            && file.flags & (libc::O_APPEND | libc::O_DIRECT) == 0
-            && (fs.pages.writes_through.get() == Scope::All || uses_io_uring())
+            && file.flags & libc::O_DIRECT == 0
+            && !only_appends
+            && (is_always || opener == 0 || fs.kernel.loses_position_of(opener))
     }
 
     /// Names the option in the log if a descriptor that is released may have been opened for a mapping which the kernel refused.
