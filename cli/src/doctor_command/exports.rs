@@ -43,6 +43,13 @@ fn read(path: impl AsRef<Path>) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
+/// Follows symbolic links. The answer does not wait long for a mount that hangs.
+fn resolved(path: &Path) -> PathBuf {
+    let (asked, (answer, answered)) = (path.to_owned(), std::sync::mpsc::channel());
+    std::thread::spawn(move || answer.send(asked.canonicalize()));
+    answered.recv_timeout(PATIENCE).ok().and_then(Result::ok).unwrap_or_else(|| path.to_owned())
+}
+
 fn mounts() -> Vec<Mount> {
     let all = mountinfo::all().unwrap_or_default();
     // A bind mount of a subdirectory has no status, but its whole mount has.
@@ -82,10 +89,15 @@ fn nfs(exports: &str, server: NfsServer, mounts: &[Mount]) -> Vec<Finding> {
             options.entry(path.into()).or_default().extend(words.map(str::to_owned));
         }
     }
+    let fsid = |options: &[String]| options.iter().find(|option| option.starts_with("fsid=")).cloned();
     let mut findings = Vec::new();
-    for (path, options) in options {
-        let Some(mount) = mounts.iter().rfind(|mount| path.starts_with(&mount.path)) else { continue };
-        let has = |prefix: &str| options.iter().any(|option| option.split('=').next() == Some(prefix));
+    for (path, own) in &options {
+        let real = resolved(path);
+        let Some(mount) = mounts.iter().rfind(|mount| real.starts_with(&mount.path)) else { continue };
+        let shares_fsid = options
+            .iter()
+            .any(|(other, theirs)| other != path && fsid(own).is_some() && fsid(theirs) == fsid(own));
+        let has = |prefix: &str| own.iter().any(|option| option.split('=').next() == Some(prefix));
         let faults = [
             (
                 server.grants_delegations,
@@ -104,12 +116,17 @@ fn nfs(exports: &str, server: NfsServer, mounts: &[Mount]) -> Vec<Finding> {
                 "Export it with fsid=NUMBER.",
             ),
             (
+                shares_fsid,
+                "another export has its fsid, so clients get the wrong files",
+                "Give each export its own fsid.",
+            ),
+            (
                 server.serves_version_3,
                 "locks fail on clients that use version 3",
                 "Set vers3 = n in the section [nfsd] of /etc/nfs.conf, and restart nfs-server.",
             ),
         ];
-        findings.extend(judge(&format!("the NFS export {}", escape_path(&path)), &faults));
+        findings.extend(judge(&format!("the NFS export {}", escape_path(path)), &faults));
     }
     findings
 }
@@ -130,10 +147,8 @@ fn samba(settings: &str, mounts: &[Mount]) -> Vec<Finding> {
             continue;
         };
         // Unlike NFS, a share has the mounts below it.
-        if !mounts
-            .iter()
-            .any(|mount| Path::new(path).starts_with(&mount.path) || mount.path.starts_with(path))
-        {
+        let path = resolved(Path::new(path));
+        if !mounts.iter().any(|mount| path.starts_with(&mount.path) || mount.path.starts_with(&path)) {
             continue;
         }
         let is_off = |key| values.get(key) == Some(&"No");
@@ -207,6 +222,17 @@ mod tests {
             let is_right = matches!(&found[..], [a, b, c] if a.contains("strict") && b.contains("sync") && c.contains("fsid"));
             assert!(is_right, "{found:?} for {exports}");
         }
+    }
+
+    #[test]
+    fn links_are_followed_and_an_fsid_is_used_once() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (mount, link) = (resolved(directory.path()).join("mount"), directory.path().join("link"));
+        fs::create_dir(&mount).and_then(|()| std::os::unix::fs::symlink(&mount, &link)).expect("a link");
+        let (mounts, link) = ([Mount { path: mount, defers: false }], link.display());
+        let mut found = cures(samba(&format!("[linked]\npath = {link}\n"), &mounts));
+        found.extend(cures(nfs(&format!("{link} *(fsid=3)\n/srv *(fsid=3)\n"), SAFE, &mounts)));
+        assert!(matches!(&found[..], [a, b] if a.contains("oplocks") && b.contains("own fsid")), "{found:?}");
     }
 
     #[test]
