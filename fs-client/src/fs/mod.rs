@@ -529,7 +529,9 @@ impl Filesystem for ZabFs {
         }
         let (sizing, is_acl, caller) = (sizing_of(&operation), reads_acl(&operation), interrupt.clone());
         let through = WriteThrough::of(&self, &operation);
+        let began = tokio::time::Instant::now();
         let answer = self.clone().answer(request, operation, interrupt).await;
+        self.names.vanished.note_wait(request.pid, began);
         if let (Some(refused), Err(_)) = (through, &answer) {
             refused.drop_pages();
         }

@@ -22,6 +22,8 @@ use tokio::time::Instant;
 const THREADS_MAX: usize = 64;
 /// How long a thread's next steps are looked after, and what it looked up stays.
 const A_MOMENT: Duration = Duration::from_secs(10);
+/// A request that takes so long has waited for the cluster.
+const OUTAGE_MIN: Duration = Duration::from_millis(100);
 /// Races lost in a row before a lookup is answered all the same.
 const TRIES_MAX: u32 = 16;
 /// Directories, FIFOs, sockets and devices remembered.
@@ -38,11 +40,23 @@ pub(crate) struct Vanished {
 impl Vanished {
     pub(in crate::fs) fn note(&self, thread: u32, named: Named) {
         let mut threads = self.threads.borrow_mut();
-        threads.retain(|(other, at, _)| *other != thread && at.elapsed() < A_MOMENT);
+        threads.retain(|(other, ..)| *other != thread);
         if threads.len() >= THREADS_MAX {
             threads.pop_front();
         }
         threads.push_back((thread, Instant::now(), named));
+    }
+
+    /// A request of the thread, which came at `began`, is answered. An outage does not count towards the time since its ESTALE.
+    pub(in crate::fs) fn note_wait(&self, thread: u32, began: Instant) {
+        let waited = began.elapsed();
+        if waited >= OUTAGE_MIN && thread != 0 {
+            let mut threads = self.threads.borrow_mut();
+            threads
+                .iter_mut()
+                .filter(|(other, at, _)| *other == thread && *at <= began)
+                .for_each(|told| told.1 += waited);
+        }
     }
 
     /// What a thread is told in place of ENOENT for something that has just been there.
@@ -237,6 +251,15 @@ mod tests {
         }
         assert!(vanished.is_retrying(99) && !vanished.is_retrying(0) && !vanished.is_retrying(100));
         assert_eq!(vanished.threads.borrow().len(), THREADS_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_retry_outlasts_an_outage() {
+        let (vanished, began) = (Vanished::default(), Instant::now());
+        [1, 2].into_iter().for_each(|thread| vanished.note(thread, Named::Inode));
+        tokio::time::advance(2 * A_MOMENT).await;
+        vanished.note_wait(1, began);
+        assert!(vanished.is_retrying(1) && !vanished.is_retrying(2));
     }
 
     #[test]
