@@ -123,6 +123,23 @@ def a_counter_is_exact_under_every_kind_of_lock(a, b):
         expect(int.from_bytes((b / how).read_bytes()[:8], "little"), 3 * each, f"the counter under {how}")
 
 
+def a_lock_shows_a_mapping_that_its_file_has_grown(a, b):
+    def grow(how):
+        (a / how).write_bytes(b"." * 100_000)
+        here, there = os.open(a / how, os.O_RDWR), os.open(b / how, os.O_RDWR)
+        view = mmap.mmap(here, 0)
+        os.ftruncate(there, 100)
+        for size in (200, 100_000):
+            expect((os.fstat(here).st_size < size, view[0]), (True, ord(".")), "the file before it grows")
+            os.ftruncate(there, size)
+            with locked(how, a, here):
+                view[size - 1] = ord("m")
+            with locked(how, b, there):
+                expect(os.pread(there, 1, size - 1), b"m", f"a store under {how} at {size}")
+
+    in_parallel((grow, "flock"), (grow, "named"))
+
+
 def a_downgrade_shows_what_was_stored(a, b):
     (a / "file").write_bytes(b"." * 100)
     here, there = os.open(a / "file", os.O_RDWR), os.open(b / "file", os.O_RDONLY)

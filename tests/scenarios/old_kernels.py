@@ -4,7 +4,7 @@ import ctypes
 import mmap
 import os
 
-from scenario import expect, main, outcome
+from scenario import expect, main, named_lock, outcome
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 LIBC.mmap.restype = ctypes.c_void_p
@@ -53,7 +53,13 @@ def every_shared_mapping_works(a, b):
                 expect(found[0], byte, f"{name} with the flags {flags:#o}")
 
 
-def another_mount_waits_for_stores(a, b, state):
+def another_mount_waits_for_stores_in_a_view(a, b, state):
+    with open(named_lock(a, a.name), "r+") as lock:
+        view = a.parent / ".zabfs/fenced" / a.name / lock.read().strip() / a.name
+        another_mount_waits_for_stores(view, b, state, a.parent)
+
+
+def another_mount_waits_for_stores(a, b, state, root=None):
     """`state` is "unmapped", or "mapped" to stand for a kernel that has not sent the pages yet."""
 
     def store(size, byte):
@@ -80,7 +86,7 @@ def another_mount_waits_for_stores(a, b, state):
                 os.pwrite(file.fileno(), b"W", size - 1)
                 os.fsync(file.fileno())
             unmap()
-            (a.parent / ".zabfs/sync").read_bytes()
+            ((root or a.parent) / ".zabfs/sync").read_bytes()
             expect((b / "data.mdb").read_bytes()[-2:], bytes([byte]) + b"W", "a later write on another mount")
 
 

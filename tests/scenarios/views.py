@@ -40,6 +40,9 @@ def a_mapping_writes_only_its_stores_and_follows_locks(a, b, command):
                 pages[3] = pages[2]
                 fcntl.flock(here, fcntl.LOCK_UN)
                 expect(os.pread(there.fileno(), 5, 0), b"mwxx.", f"the {name} mapping's copy under a lock")
+                pages[4] = ord("s")
+                (view.parents[4] / ".zabfs/sync").read_bytes()
+                expect(os.pread(there.fileno(), 1, 4), b"s", f"the {name} mapping's store after a sync")
 
 
 def sizes_follow(a, b, command):

@@ -29,6 +29,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(900);
 const WITH_DEFAULTS: &[&str] = &[
     "old_kernels read_only_mappings_always_work",
     "old_kernels another_mount_waits_for_stores unmapped",
+    "old_kernels another_mount_waits_for_stores_in_a_view unmapped",
     "caching cached_names_and_attributes_follow_every_change",
     "caching a_file_opened_under_a_lease_survives_its_removal",
     "caching two_mounts_remove_each_others_cached_names",

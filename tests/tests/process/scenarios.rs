@@ -56,6 +56,7 @@ fn pinned(scene: &Scene) -> anyhow::Result<()> {
 fn coherence(scene: &Scene) -> anyhow::Result<()> {
     let stage = Stage::new(scene, None)?;
     stage.play("mappings", "a_counter_is_exact_under_every_kind_of_lock", &[])?;
+    stage.play("mappings", "a_lock_shows_a_mapping_that_its_file_has_grown", &[])?;
     stage.play("mappings", "a_downgrade_shows_what_was_stored", &[])
 }
 

@@ -119,6 +119,21 @@ impl ZabFs {
         Ok(attr)
     }
 
+    /// Has the kernel believe at least the file's present size, for the mappings of the processes `users`.
+    pub(super) async fn show_growth(
+        self: &Rc<Self>,
+        node: &Rc<FilePages>,
+        users: &[u32],
+    ) -> Result<(), Errno> {
+        let (id, pid) = (self.node_id(node.inode), users.last().copied().unwrap_or_default());
+        let size = self.attr(self.node_id(self.file_of(id))).await?.size;
+        if self.falls_short(id, size) {
+            let request = RequestHeader { unique: 0, node: id, uid: 0, gid: 0, pid };
+            self.raise_size(request, node, size, Asker::Stat).await?;
+        }
+        Ok(())
+    }
+
     /// Whether the caller might be shown a smaller size than this one.
     fn may_hide(&self, request: RequestHeader, attr: &Attr, asker: Asker) -> bool {
         asker == Asker::Stat

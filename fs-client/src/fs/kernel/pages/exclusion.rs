@@ -106,7 +106,9 @@ impl Keeper {
             .fs
             .engine
             .files
-            .hold_for_pages(node.inode, async |recalled| self.hold(recalled).await)
+            .hold_for_pages(self.fs.file_of(self.fs.node_id(node.inode)), async |recalled| {
+                self.hold(recalled).await
+            })
             .await
             .is_ok()
         {

@@ -55,7 +55,8 @@ impl<'a> Flush<'a> {
         node.cached_pages.flushes.begin(generation);
         spawn_local(async move {
             let thread = fs.pages.mappings.threads.acquire().await;
-            let is_flushed = fs.kernel.self_calls.flush((fs.node_id(node.inode), node.inode), caller).await;
+            let id = fs.node_id(node.inode);
+            let is_flushed = fs.kernel.self_calls.flush((id, fs.file_of(id)), caller).await;
             drop(thread);
             if !is_flushed {
                 let _ = fs.invalidate_in(generation, node.clone(), WHOLE_FILE).await;

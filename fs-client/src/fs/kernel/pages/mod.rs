@@ -15,7 +15,6 @@
 mod bare;
 mod baselines;
 mod blocked;
-mod checksums;
 mod corrections;
 mod ends;
 mod exclusion;
@@ -30,7 +29,6 @@ mod rivals;
 mod sharing;
 mod sizes;
 mod unseen;
-mod view_mappings;
 mod views;
 mod write_back;
 mod write_through;
@@ -39,7 +37,7 @@ pub(in crate::fs) use bare::OwnChange;
 pub(in crate::fs) use flush::Flush;
 pub(in crate::fs) use sharing::{CLAIM, Claimant};
 pub(in crate::fs) use sizes::extension;
-pub(in crate::fs) use view_mappings::ViewMappings;
+pub(in crate::fs) use views::ViewMappings;
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 pub(crate) use write_through::Scope as WriteThroughScope;
 pub(in crate::fs) use write_through::WriteThrough;
@@ -196,7 +194,8 @@ pub(crate) struct CachedPages {
     /// Requests that filled pages, and how many of them had begun before the last invalidation of the whole file.
     fills: Cell<u64>,
     dropped: Cell<u64>,
-    /// The last of them that had no lease.
+    /// The last of them that has begun to read, and the last that had no lease.
+    begun: Cell<u64>,
     unleased: Cell<u64>,
     /// The session generation in which each running invalidation began, and each running flush.
     invalidations: Generations,
@@ -204,6 +203,8 @@ pub(crate) struct CachedPages {
     /// Invalidations after a recall: those that have not ended, and all.
     stale: Cell<u32>,
     recalls: Cell<u64>,
+    /// Their number when a lock last brought the kernel's size up to date.
+    sized_at: Cell<Option<u64>>,
     /// Recalls whose own invalidation has not returned.
     recalling: Cell<u32>,
     fresh: Notify,
@@ -281,7 +282,7 @@ impl ZabFs {
             // The file counts as having blocks from now on.
             self.kernel.invalidate_attributes(self.node_id(node.inode));
         }
-        self.note_fill(node);
+        self.count_fill(node);
         if node.mappers.get() > 0 {
             self.pages.pins.note_fault(thread, node.inode);
             exclusion::Keeper::ensure(self, node).await;
@@ -299,7 +300,13 @@ impl ZabFs {
         }
     }
 
+    /// Pages get bytes that are current now.
     pub(in crate::fs) fn note_fill(&self, node: &FilePages) {
+        self.count_fill(node);
+        node.cached_pages.begun.set(node.cached_pages.fills());
+    }
+
+    fn count_fill(&self, node: &FilePages) {
         node.cached_pages.fills.set(node.cached_pages.fills.get() + 1);
         if node.opened.get() > 0 {
             self.pages.mappings.files.borrow_mut().insert(node.inode);
@@ -389,12 +396,31 @@ impl ZabFs {
             for invalidation in running {
                 let _ = invalidation.await;
             }
-            ViewMappings(self).refresh(locked, users).await;
+            for node in ViewMappings(self).refresh(locked, users).await {
+                let _ = Box::pin(self.show_growth(&node, users)).await;
+            }
+            self.refresh_sizes(locked, users).await;
         };
         tokio::select! {
             biased;
             () = refreshing => {}
             () = caller.abandoned() => {}
+        }
+    }
+
+    /// Nothing else makes the kernel ask for the size of a mapped file. Beyond the one that it has, a load gets SIGBUS and a store
+    /// is lost.
+    async fn refresh_sizes(self: &Rc<Self>, locked: Option<&Rc<FilePages>>, users: &[u32]) {
+        let may_have_grown = |node: &FilePages| {
+            let is_unchanged = node.cached_pages.sized_at.get() == Some(node.cached_pages.recalls());
+            let is_meant = node.mappers.get() > 0 || locked.is_some_and(|locked| locked.inode == node.inode);
+            is_meant && !(is_unchanged && self.meta.has_current_pages(node.inode))
+        };
+        for node in self.covered_by_lock(locked, users, may_have_grown).await {
+            let recalls = node.cached_pages.recalls();
+            if Box::pin(self.show_growth(&node, users)).await.is_ok() {
+                node.cached_pages.sized_at.set(Some(recalls));
+            }
         }
     }
 
@@ -453,10 +479,12 @@ impl ZabFs {
         }
     }
 
-    /// Whether a lease says that nobody else has changed the file since the kernel's pages were filled.
+    /// Whether a lease says that nobody else has changed the file since the kernel's pages were filled. Those that wait
+    /// for the lease have no bytes yet.
     pub(in crate::fs) fn is_current(&self, node: &FilePages) -> bool {
         let pages = &node.cached_pages;
-        !pages.are_there() || pages.are_leased() && self.meta.has_current_pages(node.inode)
+        pages.begun.get() <= pages.dropped.get()
+            || pages.are_leased() && self.meta.has_current_pages(node.inode)
     }
 
     /// The cached files that a lock may protect, if they are meant: `locked` and those that the processes `users` map shared.

@@ -4,12 +4,14 @@
 //! and writing them would undo every write since. So a page's *baseline* is kept, and only the difference is written.
 //!
 //! Invariant: a baseline equals its page as that was last clean. A page without one is *bare*: it was last clean with the bytes
-//! that the servers have, so [those](super::bare) stand in for it. A [checksum](super::checksums) tells whether they still do.
+//! that the servers have, so [those](super::bare) stand in for it. A [checksum](checksums) tells whether they still do.
 
-use super::checksums::{Checksum, Checksums};
+mod checksums;
+
 use crate::data::WriteData;
 use crate::fuse::mount::PAGE_BYTES as PAGE;
 use bytes::Bytes;
+use checksums::{Checksum, Checksums};
 use protocol::InodeId;
 use std::collections::BTreeMap;
 use std::ops::Range;

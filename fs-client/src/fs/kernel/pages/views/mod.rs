@@ -1,6 +1,10 @@
 //! Puts the requests of a [view](crate::fs::fenced) through the same order of sizes as any other, under the view's nodes.
 
-use super::{ViewMappings, extension};
+mod mappings;
+
+pub(in crate::fs) use mappings::ViewMappings;
+
+use super::extension;
 use crate::fs::kernel::names::Named;
 use crate::fs::open::Opening;
 use crate::fs::{Answer, UNCACHED, ViewId, ZabFs};
@@ -50,6 +54,7 @@ impl ZabFs {
         }
         let reply = match operation {
             Operation::Read { offset, size, lock_owner: None, .. } => {
+                ViewMappings(self).begin_fill(id).await;
                 let reply = run(operation).await?;
                 if let (Reply::DataParts(parts), false) = (&reply, caller.is_abandoned()) {
                     ViewMappings(self).note_fill(id, offset, size, parts);

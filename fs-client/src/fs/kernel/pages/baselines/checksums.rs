@@ -1,4 +1,4 @@
-//! What is left of evicted [baselines](super::baselines): four bytes for each page. Pure.
+//! What is left of evicted [baselines](super): four bytes for each page. Pure.
 
 use crate::fuse::mount::PAGE_BYTES as PAGE;
 use protocol::InodeId;
