@@ -52,7 +52,8 @@ pub struct Config {
     /// driver compacts, and a follower acknowledges no more.
     pub log_bytes_max: u64,
     /// The whole log beyond which followers in synchronization no longer hold compaction back. One that gets a snapshot needs
-    /// what is written meanwhile: too little, and it never comes to an end.
+    /// what is written meanwhile: too little, and it never comes to an end. Of no use with an
+    /// [archive](crate::Peer::set_archive_start).
     pub log_pinned_bytes_max: u64,
     /// Unanswered `read_index` requests.
     pub reads_max: usize,

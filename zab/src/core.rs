@@ -56,6 +56,8 @@ pub(crate) struct Core {
     /// As last written or being written.
     pub(crate) record: Record,
     pub(crate) log: Log,
+    /// Where the driver's [archive](crate::archive) starts, if it has one.
+    pub(crate) archive_start: Option<Zxid>,
     /// The end of the log on disk.
     pub(crate) durable: Zxid,
     /// The end of the log on disk once everything in the storage stream is done.
@@ -122,6 +124,7 @@ impl Core {
             config,
             record,
             log,
+            archive_start: None,
             election_round: 0,
             last_vote: None,
             counters: Counters::default(),
@@ -550,6 +553,12 @@ impl Core {
         self.checkpointed = zxid;
     }
 
+    /// Whether a follower can be sent the history after `zxid`, which is one of its positions.
+    pub(crate) fn reaches(&self, zxid: Zxid) -> bool {
+        self.log.contains(zxid)
+            || self.archive_start.is_some_and(|start| (start..self.log.start()).contains(&zxid))
+    }
+
     /// Keeps what a checkpoint at `upto` does not replace, a window behind it and what lies after `pinned`.
     pub(crate) fn compact(&mut self, upto: Zxid, pinned: Option<Zxid>) {
         let upto =
@@ -559,7 +568,7 @@ impl Core {
         }
         self.checkpointed = self.checkpointed.max(upto);
         let mut start = self.log.back_from(upto, self.config.log_window_bytes);
-        if self.log.bytes() <= self.config.log_pinned_bytes_max {
+        if self.archive_start.is_none() && self.log.bytes() <= self.config.log_pinned_bytes_max {
             start = pinned.map_or(start, |pin| start.min(pin));
         }
         if start > self.record.log_start && self.log.contains(start) {

@@ -82,6 +82,8 @@ pub(crate) struct Follower {
     is_dispensable: bool,
     /// The largest commit position heard of; may be ahead of the log, or of UPTODATE.
     leader_commit: Zxid,
+    /// Where NEWLEADER stood in the history.
+    adopted: Zxid,
     /// What the driver reported complete.
     received: Option<SnapshotDescriptor>,
     /// The membership that came with the announced snapshot.
@@ -103,6 +105,7 @@ impl Follower {
             round: 0,
             is_dispensable: false,
             leader_commit: Zxid::ZERO,
+            adopted: Zxid::ZERO,
             received: None,
             snapshot_membership: Membership::default(),
             acked: None,
@@ -204,7 +207,7 @@ impl Follower {
             Phase::Joining | Phase::Promised { .. } => self.resend_at,
             Phase::Guarded { .. } => core.guard_until,
             // Not at once, so that others have a turn.
-            Phase::Broadcast { .. } if self.has_more(core) => core.now.saturating_add(1),
+            _ if self.has_more(core) => core.now.saturating_add(1),
             Phase::Broadcast { .. } => Tick::MAX,
             _ => self.progress_at.saturating_add(core.sync_timeout()),
         };
@@ -445,6 +448,7 @@ impl Follower {
             core.record.accepted_leader = Some(self.leader);
         }
         core.learn_membership(membership);
+        self.adopted = last;
         self.phase = Phase::Adopting { epoch, token: core.save_record() };
         Next::Stay
     }
@@ -548,23 +552,32 @@ impl Follower {
         }
     }
 
-    /// Commits are remembered in every phase and acted on once the leader is established.
+    /// Commits are remembered in every phase and acted on once that [is allowed](Self::may_deliver).
     fn learn_commit(&mut self, core: &mut Core, commit: Zxid) {
         self.leader_commit = self.leader_commit.max(commit);
         self.deliver(core);
     }
 
     fn deliver(&mut self, core: &mut Core) {
-        let may_deliver = matches!(self.phase, Phase::Broadcast { .. })
-            || (self.phase.is_streaming() && mutant!("commit-before-uptodate"));
-        if may_deliver {
+        if self.may_deliver(core) {
             core.advance_commit_in_turns(self.leader_commit);
         }
     }
 
+    /// A follower that has missed more than fits into its log cannot wait for UPTODATE. From the synchronization point on its
+    /// log is a prefix of the leader's, so what the leader knows to be committed is.
+    fn may_deliver(&self, core: &Core) -> bool {
+        let is_crowded =
+            || core.log.bytes_between(core.checkpointed, core.log.last()) > core.config.log_bytes_max / 2;
+        matches!(self.phase, Phase::Broadcast { .. })
+            || (self.phase.is_streaming() && (is_crowded() || mutant!("commit-before-uptodate")))
+    }
+
     /// Whether nothing but time is between this and more to deliver.
     fn has_more(&self, core: &Core) -> bool {
-        core.delivered == core.commit && self.leader_commit.min(core.durable) > core.commit
+        self.may_deliver(core)
+            && core.delivered == core.commit
+            && self.leader_commit.min(core.durable) > core.commit
     }
 
     // ---- acks ---------------------------------------------------------------------------------------------------
@@ -572,14 +585,16 @@ impl Follower {
     /// What may be claimed now: only what is on disk, and only of the leader's history.
     fn progress(&self, core: &Core) -> Progress {
         let end = if mutant!("ack-before-disk") { core.log.last() } else { core.durable };
+        // The leader sends a window more than was claimed and waits. Otherwise the log of a server whose checkpoints lag would
+        // grow in its memory without end.
+        let limit = core.log.forward_from(core.checkpointed, core.config.log_bytes_max);
         let durable = match self.phase {
-            // The leader sends a window more than was claimed and waits. Otherwise the log of a server whose checkpoints
-            // lag would grow in its memory without end.
-            Phase::Broadcast { .. } if !mutant!("log-outgrows-checkpoints") => {
-                end.min(core.log.forward_from(core.checkpointed, core.config.log_bytes_max))
-            }
-            _ if self.phase.is_streaming() => end,
-            _ => Zxid::ZERO,
+            _ if !self.phase.is_streaming() => Zxid::ZERO,
+            _ if mutant!("log-outgrows-checkpoints") => end,
+            Phase::Broadcast { .. } => end.min(limit),
+            // No checkpoint makes room while the leader needs this follower to commit.
+            _ if self.leader_commit < limit => end,
+            _ => end.min(limit.max(self.adopted)),
         };
         let membership = core.recorded;
         Progress { durable, synced: self.phase.is_synced(), disk_ok: core.is_disk_quick(), membership }

@@ -19,6 +19,7 @@
 //! snapshot_progress(from, now)                   follower: bytes arrive (keeps the synchronization alive)
 //! snapshot_received(from, SnapshotDescriptor, now)      follower: complete, checksum verified, durable
 //! compact(upto: Zxid)                            the driver's own checkpoint at `upto` is durable
+//! set_archive_start(zxid) poll_archive_read() …  for a driver that keeps older log on disk
 //! step_down(now: Tick)                           a leader about to shut down lets the others elect at once
 //! committed() delivered() last_zxid() role() leader() epoch() log_bytes() counters()  Display
 //! poll_output() -> Option<Output>
@@ -58,7 +59,7 @@
 //! | Entries | Syncing, Adopting, Synced, Broadcast, if they follow the end of the log | Leave |
 //! | NewLeader | Syncing, if the log ends where it says | Leave |
 //! | UpToDate | Synced | Leave |
-//! | Commit | all: remembered, acted on from Broadcast on | |
+//! | Commit | all: remembered, acted on from Broadcast on, or once the log is half full | |
 //! | Heartbeat | all but Joining: answered; shows whether something was lost | Leave if it was |
 //! | Leave | all but Looking | ignored |
 //! | FollowerInfo | candidates and leaders | ignored while Looking, answered with Leave by followers |
@@ -77,6 +78,7 @@
 //! * Whatever needs a quorum needs one of the committed membership *and* one of the newest in the log
 //!   (`Core::is_quorum`, `Core::reached_by_quorum`); nothing counts voters in another way.
 
+mod archive;
 mod config;
 mod core;
 mod election;
@@ -101,6 +103,7 @@ mod storage;
 mod zxid;
 
 pub use crate::core::Counters;
+pub use archive::ArchiveRead;
 pub use config::{Config, ConfigError, Tick};
 pub use health::Health;
 pub use membership::{ChangeError, MEMBERS_MAX, Membership, MembershipChange, VOTERS_MAX};

@@ -12,6 +12,8 @@
 //!                                        poll_output
 //! ```
 
+mod archive;
+
 use bytes::Bytes;
 
 use crate::core::{Core, Counters, Next};

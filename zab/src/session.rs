@@ -6,9 +6,10 @@
 
 use std::collections::VecDeque;
 
+use crate::archive::Backlog;
 use crate::core::Core;
 use crate::mutant;
-use crate::{Body, DataUuid, PeerId, Progress, SnapshotDescriptor, Tick, Zxid};
+use crate::{Body, DataUuid, Entry, PeerId, Progress, SnapshotDescriptor, Tick, Zxid};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -16,8 +17,8 @@ pub(crate) enum Stage {
     Discovering { asked: bool },
     /// ACK-E arrived; waits until the leader's history is fixed.
     Promised { current_epoch: u64, last: Zxid, tails: Vec<Zxid> },
-    /// The driver takes and sends a checkpoint; the log from `pin` is kept.
-    Snapshotting { pin: Zxid },
+    /// The driver takes and sends a checkpoint, unless it finds `tails` in its archive; the log from `pin` is kept.
+    Snapshotting { pin: Zxid, tails: Vec<Zxid> },
     /// The snapshot was sent; the follower installs it.
     Installing { zxid: Zxid },
     /// Entries flow.
@@ -52,6 +53,8 @@ pub(crate) struct Session {
     seq: u64,
     /// The last position sent.
     sent: Zxid,
+    /// What follows it, while that is before the start of the log.
+    backlog: Backlog,
     /// Where the messages end that were sent and not acknowledged, and their bytes. The log may be purged meanwhile.
     on_its_way: VecDeque<(Zxid, u64)>,
     /// All of them.
@@ -89,6 +92,7 @@ impl Session {
             laps: Default::default(),
             seq: 0,
             sent: Zxid::ZERO,
+            backlog: Backlog::default(),
             on_its_way: VecDeque::new(),
             in_flight: 0,
             sync_point: Zxid::ZERO,
@@ -102,7 +106,7 @@ impl Session {
     pub(crate) fn pin(&self) -> Option<Zxid> {
         match self.stage {
             Stage::Discovering { .. } | Stage::Promised { .. } => None,
-            Stage::Snapshotting { pin } => Some(pin),
+            Stage::Snapshotting { pin, .. } => Some(pin),
             Stage::Installing { zxid } => Some(zxid),
             Stage::Streaming => Some(self.sent),
         }
@@ -135,14 +139,14 @@ impl Session {
             if mutant!("diff-across-a-gap") {
                 return self.sync_from(core, to, epoch, core.log.start());
             }
-            self.stage = Stage::Snapshotting { pin: core.log.start() };
+            self.stage = Stage::Snapshotting { pin: core.log.start(), tails: tails.clone() };
             return true;
         };
         self.sync_from(core, to, epoch, common)
     }
 
     /// A DIFF, possibly after a TRUNC: no snapshot is needed.
-    fn sync_from(&mut self, core: &mut Core, to: PeerId, epoch: u64, common: Zxid) -> bool {
+    pub(crate) fn sync_from(&mut self, core: &mut Core, to: PeerId, epoch: u64, common: Zxid) -> bool {
         self.seq += 1;
         core.send(to, Body::SyncFrom { session: self.id, epoch, seq: self.seq, common });
         self.start_streaming(core, common);
@@ -178,7 +182,7 @@ impl Session {
         self.recorded = self.recorded.max(progress.membership);
         match self.stage {
             Stage::Installing { zxid } if progress.durable >= zxid => {
-                if progress.durable > zxid || !core.log.contains(zxid) {
+                if progress.durable > zxid || !core.reaches(zxid) {
                     return Err(());
                 }
                 self.start_streaming(core, zxid);
@@ -214,10 +218,15 @@ impl Session {
         if self.stage != Stage::Streaming {
             return Ok(());
         }
-        if !core.log.contains(self.sent) {
+        if !core.reaches(self.sent) {
             return Err(());
         }
         loop {
+            let is_archived = self.is_archived(core);
+            if is_archived && !self.new_leader_sent {
+                // It is not in sync before it has come near.
+                self.sync_point = core.log.last();
+            }
             if self.sent == self.sync_point && !self.new_leader_sent {
                 self.send_new_leader(core, to, epoch);
             }
@@ -225,12 +234,20 @@ impl Session {
             if self.new_leader_sent && !self.synced && mutant!("no-proposals-before-newleader-ack") {
                 self.sent = end;
             }
-            let room = core.config.inflight_bytes_max.saturating_sub(self.in_flight);
+            // Entries of the archive take memory of their own until they have left.
+            let window = core.config.inflight_bytes_max.div_ceil(if is_archived { 4 } else { 1 });
+            let room = window.saturating_sub(self.in_flight);
             if self.sent >= end || room == 0 {
                 return Ok(());
             }
             let bytes_max = room.min(core.config.message_bytes_max);
-            let entries = core.log.entries_after(self.sent, end, bytes_max).ok_or(())?;
+            let entries = if is_archived {
+                self.backlog.take(bytes_max)
+            } else {
+                self.backlog = Backlog::default();
+                core.log.entries_after(self.sent, end, bytes_max).ok_or(())?
+            };
+            let bytes = entries.iter().map(Entry::bytes).sum();
             let Some(last) = entries.last().map(|entry| entry.zxid) else { return Ok(()) };
             self.seq += 1;
             self.commit_told = core.commit;
@@ -243,11 +260,24 @@ impl Session {
                 commit: core.commit,
             };
             core.send(to, body);
-            let bytes = core.log.bytes_between(self.sent, last);
             self.on_its_way.push_back((last, bytes));
             self.in_flight += bytes;
             self.sent = last;
         }
+    }
+
+    fn is_archived(&self, core: &Core) -> bool {
+        self.stage == Stage::Streaming && self.sent < core.log.start()
+    }
+
+    /// The position after which the archive is to be read now, if any.
+    pub(crate) fn ask_archive(&mut self, core: &Core) -> Option<Zxid> {
+        (self.is_archived(core) && self.backlog.ask()).then_some(self.sent)
+    }
+
+    /// Takes what was read after `after`. `Err` if that is nothing, or does not follow.
+    pub(crate) fn take_archived(&mut self, after: Zxid, entries: Vec<Entry>) -> Result<(), ()> {
+        if after != self.sent { Err(()) } else { self.backlog.fill(after, entries) }
     }
 
     fn send_new_leader(&mut self, core: &mut Core, to: PeerId, epoch: u64) {
@@ -281,7 +311,11 @@ impl Session {
 
     /// How many transactions it lacks of what is committed; `None` while it does not serve.
     pub(crate) fn lag(&self, core: &Core) -> Option<usize> {
-        self.is_serving().then(|| core.log.count_between(self.acked, core.commit))
+        self.is_serving().then(|| self.missing(core))
+    }
+
+    fn missing(&self, core: &Core) -> usize {
+        if self.is_archived(core) { usize::MAX } else { core.log.count_between(self.acked, core.commit) }
     }
 
     /// Tells an established leader's follower how far it may deliver.
@@ -291,7 +325,7 @@ impl Session {
         }
         if !self.up_to_date_sent {
             // A follower that serves is at most one window behind.
-            if core.log.count_between(self.acked, core.commit) > core.config.inflight_entries_max {
+            if self.missing(core) > core.config.inflight_entries_max {
                 return;
             }
             self.seq += 1;

@@ -1,5 +1,6 @@
 //! Leading: the sessions of followers, and broadcast.
 
+mod archive;
 mod epoch;
 mod handover;
 
@@ -421,7 +422,7 @@ impl Leader {
 
     pub(crate) fn snapshot_started(&mut self, to: PeerId, session: u64, zxid: Zxid) {
         if let Some(session) = self.snapshotting(to, session)
-            && let Stage::Snapshotting { pin } = &mut session.stage
+            && let Stage::Snapshotting { pin, .. } = &mut session.stage
         {
             *pin = zxid.max(*pin);
         }
@@ -436,7 +437,7 @@ impl Leader {
     ) {
         let Some(epoch) = self.epoch() else { return };
         let Some(session) = self.snapshotting(to, id) else { return };
-        if core.log.contains(snapshot.zxid) && snapshot.zxid <= core.delivered {
+        if core.reaches(snapshot.zxid) && snapshot.zxid <= core.delivered {
             session.send_snapshot(core, to, epoch, snapshot);
         } else {
             self.end_session(core, to);
@@ -458,9 +459,8 @@ impl Leader {
     /// Ends the sessions that need what the log has no more: their snapshots would go on for nothing, and the state that they
     /// are read from grows meanwhile.
     pub(crate) fn end_outrun_sessions(&mut self, core: &mut Core) {
-        let start = core.log.start();
         let is_outrun = |session: &Session| {
-            let needs_more = session.needs_driver() && session.pin().is_some_and(|pin| pin < start);
+            let needs_more = session.needs_driver() && session.pin().is_some_and(|pin| !core.reaches(pin));
             needs_more && !mutant!("outrun-snapshots-go-on")
         };
         let outrun: Vec<PeerId> =

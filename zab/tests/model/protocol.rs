@@ -364,10 +364,10 @@ impl Protocol {
         let server = &mut state.servers[s];
         let Some(c) = server.role.candidacy() else { return Err("there is no leader to hear a commit from") };
         let it = &mut state.candidacies[c];
-        let adopted = matches!(server.role, Role::Leading(_) | Role::Synced(_));
+        let is_prefix = matches!(server.role, Role::Leading(_) | Role::Syncing(_) | Role::Synced(_));
         require(
-            adopted || self.has(Mutation::DeliverUnsynchronized),
-            "commits are delivered after the synchronization",
+            is_prefix || self.has(Mutation::DeliverUnsynchronized),
+            "commits are delivered from a prefix of the leader's history",
         )?;
         let next = server.delivered.len();
         require(next < it.commit, "a quorum acknowledged what is delivered")?;

@@ -6,7 +6,7 @@
 //!
 //! Three freedoms of the model are used. A server leaves its role when a later fact needs that, which may be after the
 //! peer did: to leave changes nothing for others. Synchronization without a truncation leaves no trace, and begins with
-//! the first entry. A peer that restarts delivers again from its last checkpoint; the model's server does not, and the
+//! the first entry or delivery. A peer that restarts delivers again from its last checkpoint; the model's server does not, and the
 //! transactions must be the same.
 
 use std::collections::BTreeMap;
@@ -297,6 +297,7 @@ impl Follower {
 
     fn delivered(&mut self, s: Id, txn: &Txn) -> Result<(), String> {
         if self.server(s).delivered.len() == self.delivered[s] {
+            self.start_sync(s)?;
             self.step(Action::Deliver { s })?;
         }
         expect("what it delivers", &Some(txn), &self.server(s).delivered.get(self.delivered[s]))?;

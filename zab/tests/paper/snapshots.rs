@@ -102,6 +102,78 @@ fn the_log_behind_a_snapshot_is_kept_until_it_was_sent() {
     assert_eq!(purged(&mut rig), Some(z(1, 10)), "it was sent");
 }
 
+#[test]
+fn a_follower_is_served_from_the_archive_and_pins_no_memory() {
+    let (mut rig, epoch) = Rig::lead_small(1_000);
+    rig.peer.set_archive_start(z(1, 1));
+    rig.need_snapshot(epoch);
+    assert_eq!(rig.peer.archived_tails(B, session(B)), [z(1, 2), Zxid::ZERO]);
+    rig.peer.sync_from_archive(B, session(B), z(1, 2));
+    rig.peer.compact(z(1, 9));
+    assert_eq!((purged(&mut rig), rig.peer.archive_pins()), (Some(z(1, 9)), vec![(B, z(1, 2))]));
+    let mut received = Vec::new();
+    while !received.contains(&z(1, 10)) {
+        if let Some(read) = rig.peer.poll_archive_read() {
+            assert_eq!(rig.peer.poll_archive_read(), None, "one at a time");
+            let entries = (read.after.counter + 1..).take(2).map(|counter| entry(1, counter));
+            rig.peer.handle_archive_read(read, entries.collect(), rig.now);
+        }
+        rig.poll();
+        let before = received.len();
+        for body in rig.said_to(B) {
+            match body {
+                Body::Entries { entries, .. } => received.extend(entries.iter().map(|entry| entry.zxid)),
+                other => assert_eq!(received.last(), Some(&z(1, 10)), "{other:?} before the end"),
+            }
+        }
+        assert!(received.len() > before, "nothing is sent after {received:?}");
+        let progress = progress(received[received.len() - 1]);
+        rig.peer.handle_message(
+            B,
+            Message { uuid: uuid(B), body: Body::Ack { session: session(B), epoch, round: 0, progress } },
+            rig.now,
+        );
+    }
+    assert_eq!(received, (3..=10).map(|counter| z(1, counter)).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_snapshot_ends_when_the_archive_loses_what_follows_it() {
+    let (mut rig, epoch) = Rig::lead_small(1_000);
+    rig.peer.set_archive_start(z(1, 5));
+    rig.need_snapshot(epoch);
+    rig.peer.snapshot_started(B, session(B), z(1, 8));
+    rig.peer.compact(z(1, 10));
+    let mut stops_at = |start| {
+        rig.peer.set_archive_start(start);
+        rig.poll();
+        rig.take().contains(&Output::StopSnapshot { to: B, session: session(B) })
+    };
+    assert_eq!([stops_at(z(1, 8)), stops_at(z(1, 9))], [false, true]);
+}
+
+#[test]
+fn a_follower_that_has_missed_more_than_its_log_holds_delivers_meanwhile() {
+    let small =
+        Config { log_window_bytes: 0, inflight_bytes_max: 300, message_bytes_max: 300, ..Config::new(A) };
+    let config = Config { txn_bytes_max: 100, log_bytes_max: 10 * 67, ..small };
+    let mut rig = Rig::configured(config, record(A, 1), Vec::new(), Zxid::ZERO);
+    let session = rig.join_and_sync(C, 2, Zxid::ZERO);
+    let entries = (1..=14).map(|counter| entry(1, counter)).collect();
+    rig.hear(C, Body::Entries { session, epoch: 2, seq: 2, prev: Zxid::ZERO, entries, commit: z(1, 99) })
+        .sync();
+    let claimed = |rig: &mut Rig| {
+        rig.poll();
+        rig.said_to(C).into_iter().rev().find_map(|body| match body {
+            Body::Ack { progress, .. } => Some(progress.durable),
+            _ => None,
+        })
+    };
+    assert_eq!((claimed(&mut rig), rig.peer.delivered()), (Some(z(1, 10)), z(1, 14)));
+    rig.peer.compact(z(1, 14));
+    assert_eq!((claimed(&mut rig), rig.peer.role()), (Some(z(1, 14)), Role::Looking));
+}
+
 /// A follower that never comes to an end must not fill the leader's memory.
 #[test]
 fn a_log_that_is_too_long_is_not_kept_for_followers() {
