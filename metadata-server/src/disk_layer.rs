@@ -6,18 +6,25 @@
 //!
 //! A file that turns out to be damaged is renamed to `state-ID.damaged`. That it is missing tells the next start to get another.
 
+mod partial;
 mod runs;
 
-use crate::paced_file::PacedFile;
+pub(crate) use partial::PartialState;
+
+use crate::paced_file::{self, PacedFile};
 use crate::quorum::{CheckpointJob, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource, StateError};
+use crate::replica::budget::{TURN_MICROSECONDS, TURN_ROWS_DEFAULT};
 use crate::state::key::{self, Key};
 use crate::state::layers::{Disk, StoreError, Writes};
 use crate::state::record::{Progress, encode};
 use crate::state::rows::Changes;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use checked_file::CheckedFile;
-use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{
+    Database, ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition,
+};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -85,6 +92,16 @@ pub fn set_aside(path: &Path) {
         Ok(()) => tracing::error!("{} is damaged and is kept as {}.", path.display(), aside.display()),
         Err(error) => tracing::error!("{} is damaged and cannot be renamed: {error}.", path.display()),
     }
+}
+
+/// What a file takes of its disk; nothing if it is not there.
+pub(crate) fn allocated_bytes(path: &Path) -> u64 {
+    path.metadata().map_or(0, |found| found.blocks() * 512)
+}
+
+/// The free space in a directory, if that can be told.
+pub(crate) fn free_bytes(directory: &Path) -> Option<u64> {
+    rustix::fs::statvfs(directory).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// The file.
@@ -155,6 +172,12 @@ pub struct DiskLayer {
     table: ReadOnlyTable<&'static [u8], &'static [u8]>,
 }
 
+impl DiskLayer {
+    pub(crate) fn rows(&self) -> Result<u64, StoreError> {
+        self.table.len().map_err(failed)
+    }
+}
+
 impl Disk for DiskLayer {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let found = self.table.get(key).map_err(failed)?;
@@ -168,6 +191,10 @@ impl Disk for DiskLayer {
             rows.push((key.value().to_vec(), Bytes::copy_from_slice(value.value())));
         }
         Ok(rows)
+    }
+
+    fn take_wait(&self) -> u64 {
+        paced_file::take_wait().as_micros() as u64 * TURN_ROWS_DEFAULT / TURN_MICROSECONDS
     }
 }
 
@@ -191,7 +218,7 @@ impl CheckpointJob for Checkpoint {
 
 /// Rows in key order: `u32 key length, u32 value length, key, value`, packed into chunks.
 pub struct RowSource {
-    layer: DiskLayer,
+    pub(crate) layer: DiskLayer,
     zxid: Zxid,
     next: Key,
 }

@@ -15,6 +15,7 @@
 //! | `access` | signs certificates, and passes revocations to the endpoint and to data servers |
 //! | `metrics` | what the server, and on the leader the cluster, shows to Prometheus |
 //! | [`node`] | the core between the quorum and the connections |
+//! | `read_ahead` | takes reads of a cold disk off the server's thread |
 //! | [`trims`] | asks data servers to cut objects |
 //! | [`server`] | wires all of it |
 
@@ -31,6 +32,7 @@ mod metrics;
 pub mod node;
 mod paced_file;
 pub mod quorum;
+mod read_ahead;
 mod replica;
 pub mod server;
 pub mod state;

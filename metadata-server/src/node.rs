@@ -10,6 +10,7 @@ use crate::metrics::{self, Counters};
 use crate::quorum::{
     CheckpointJob, PeerStatus, Quorum, SnapshotSink, SnapshotSource, StateError, StateMachine,
 };
+use crate::read_ahead::ReadAhead;
 use crate::replica::refusals;
 use crate::state::layers::View;
 use bytes::Bytes;
@@ -57,6 +58,10 @@ impl Broadcast for Quorum {
         self.with_peer(|peer, _| peer.health())
     }
 
+    fn catching_up(&self) -> Vec<String> {
+        Quorum::catching_up(self)
+    }
+
     fn lease_valid(&self) -> bool {
         Quorum::lease_valid(self)
     }
@@ -102,6 +107,7 @@ pub struct Node {
     core: Core<DiskLayer, Responder<MetaResponse>>,
     quorum: Quorum,
     file: StateFile,
+    pub(crate) read_ahead: Rc<ReadAhead>,
     /// What the checkpoint under way writes.
     frozen: Option<std::sync::Arc<crate::state::rows::Changes>>,
     links: BTreeMap<ClientId, Link>,
@@ -144,6 +150,7 @@ impl Node {
             core,
             quorum,
             file,
+            read_ahead: Rc::default(),
             frozen: None,
             links: BTreeMap::new(),
             trims,
@@ -441,6 +448,7 @@ impl Node {
         if deadline.is_some_and(|ms| self.timer.is_none_or(|timer| ms < timer)) {
             self.sooner.notify_one();
         }
+        self.read_ahead.note_waiting(self.core.machine().work().waited());
         self.turn_began.take().into_iter().for_each(|began| self.longest_turn.note(began));
     }
 
@@ -597,6 +605,10 @@ impl StateMachine for NodeMachine {
 
     fn snapshot_source(&mut self) -> Result<Box<dyn SnapshotSource>, StateError> {
         Ok(Box::new(self.0.borrow().file.source()?))
+    }
+
+    fn state_file(&self) -> Option<StateFile> {
+        Some(self.0.borrow().file.clone())
     }
 
     fn snapshot_sink(&mut self, path: &Path) -> Result<Box<dyn SnapshotSink>, StateError> {

@@ -4,14 +4,29 @@
 //! began, the log's next sync would wait for them, and every transaction with it.
 
 use redb::StorageBackend;
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use std::cell::Cell;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 /// Bytes written after which the disk is waited for. The log's next sync waits for them too: 1 ms or two for so many pages.
 const BYTES_BETWEEN_SYNCS: usize = 256 << 10;
+
+/// Where the kernel does not tell whether a read has to wait, one that takes longer has.
+const CACHED_READ_MAX: Duration = Duration::from_micros(500);
+
+thread_local! {
+    static WAITED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// How long this thread's reads have waited for the disk since the last call.
+pub(crate) fn take_wait() -> Duration {
+    WAITED.take()
+}
 
 /// A file that is synced as it is written. Nobody else opens it: the server holds its directory's lock.
 #[derive(Debug)]
@@ -36,7 +51,17 @@ impl StorageBackend for PacedFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(out, offset)
+        let began = Instant::now();
+        let cached = preadv2(&self.file, &mut [io::IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT);
+        if cached == Ok(out.len()) {
+            return Ok(());
+        }
+        self.file.read_exact_at(out, offset)?;
+        let took = began.elapsed();
+        if matches!(cached, Ok(_) | Err(Errno::AGAIN)) || took > CACHED_READ_MAX {
+            WAITED.set(WAITED.get() + took);
+        }
+        Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

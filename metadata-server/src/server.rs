@@ -1,13 +1,13 @@
 //! Wires a metadata server together.
 //!
-//! One `current_thread` runtime runs everything here; the quorum's disk thread and checkpoint threads are the
-//! only others. Tasks and what they may change:
+//! One `current_thread` runtime runs everything here; only what waits for the disk has other
+//! threads. Tasks and what they may change:
 //!
 //! | task | changes |
 //! |---|---|
 //! | quorum driver | the core: applied transactions, the role |
 //! | one per channel of a connection | the core: requests |
-//! | the disk's watch | the core: whether the state may grow |
+//! | the disk's watch | the core: whether the state may grow; the quorum: how much log is kept |
 //! | the setup check | nothing: it logs mistakes in addresses and failure domains |
 //! | `access` | the endpoint: revoked certificates; the core: joins |
 //! | the scrub | nothing: it reads the whole state now and then |
@@ -18,11 +18,14 @@
 use crate::config::MetadataServerConfig;
 use crate::core::{Core, CoreConfig, DataCalls, Output};
 use crate::damage::{self, Damage};
-use crate::disk_layer::{DiskLayer, OpenError, StateFile, set_aside};
+use crate::disk_layer::{DiskLayer, OpenError, StateFile, allocated_bytes, free_bytes, set_aside};
 use crate::gateway::{self, Ports};
 use crate::node::{Node, NodeMachine};
 use crate::quorum::storage::{random_bytes, stored_membership};
-use crate::quorum::{Driver, LogOptions, Quorum, QuorumConfig, Storage, StorageOptions, can_lose_state};
+use crate::quorum::{
+    Driver, LogOptions, Quorum, QuorumConfig, Space, Storage, StorageOptions, can_lose_state,
+};
+use crate::read_ahead::{Rehearsal, Share};
 use crate::{access, trims};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -179,7 +182,7 @@ async fn start_and_serve(
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    let (id, dir) = (config.id, config.dir.clone());
+    let (id, dir, reserve) = (config.id, config.dir.clone(), config.space_reserve);
     superseded(&dir).map_or(Ok(()), |why| Err(ServerError::Config(why.to_owned())))?;
     let ports = options.zookeeper.as_ref().map(Ports::bind).transpose().map_err(ServerError::Config)?;
     let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config, &options)?;
@@ -194,7 +197,7 @@ async fn start_and_serve(
         spawn_local(keep_time(node.clone())),
         spawn_local(check_setup(node.clone())),
         spawn_local(offer_metrics(node.clone())),
-        spawn_local(watch_disk(node.clone(), dir.clone())),
+        spawn_local(watch_disk(node.clone(), quorum.clone(), reserve)),
         spawn_local(scrub(node.clone(), quorum.clone(), first_scrub)),
         spawn_local(trims::run(node.clone(), endpoint.clone(), trims)),
     ];
@@ -319,6 +322,8 @@ impl MetadataServer {
         }
         let (quorum, driver) = Quorum::new(settings, storage, core.applied_zxid(), endpoint.clone())
             .map_err(|e| storage_error(&e))?;
+        // Before the first purge.
+        measure(file.path(), config.space_reserve).into_iter().for_each(|space| quorum.note_space(space));
         let (trim, trims) = mpsc::channel(trims::WAITING_MAX);
         let node = Node::new(core, file, quorum.clone(), trim);
         Ok(Self { quorum, endpoint, driver, node: Rc::new(RefCell::new(node)), trims })
@@ -425,14 +430,18 @@ async fn check_setup(node: Rc<RefCell<Node>>) {
     }
 }
 
-/// Tells the core how much is free on the disk.
-async fn watch_disk(node: Rc<RefCell<Node>>, dir: PathBuf) {
+fn measure(state: &Path, reserve: u64) -> Option<Space> {
+    Some(Space { state: allocated_bytes(state), free: free_bytes(state.parent()?)?, reserve })
+}
+
+/// Tells the core and the quorum how much is free on the disk.
+async fn watch_disk(node: Rc<RefCell<Node>>, quorum: Quorum, reserve: u64) {
     loop {
-        let dir = dir.clone();
+        let state = node.borrow().file().path().to_owned();
         // A disk that hangs keeps nobody else waiting.
-        let asked = spawn_blocking(move || rustix::fs::statvfs(&dir)).await;
-        if let Ok(Ok(stat)) = asked {
-            node.borrow_mut().disk(stat.f_bavail.saturating_mul(stat.f_frsize));
+        if let Ok(Some(space)) = spawn_blocking(move || measure(&state, reserve)).await {
+            node.borrow_mut().disk(space.free);
+            quorum.note_space(space);
         }
         tokio::time::sleep(DISK_LOOK_EVERY).await;
     }
@@ -490,7 +499,7 @@ async fn serve(
     let pusher = spawn_local(push(connection.clone(), channel_kind::PUSH, waiting));
     let (notices, waiting) = mpsc::channel(NOTICES_MAX);
     let notifier = spawn_local(push(connection.clone(), channel_kind::NOTICES, waiting));
-    let mut channels = Vec::new();
+    let (mut channels, share) = (Vec::new(), Share::default());
     if connection.peer().role == Role::Data {
         channels.push(spawn_local(access::push_revocations(endpoint.clone(), connection.clone())));
     }
@@ -501,17 +510,20 @@ async fn serve(
         }
         match (kind, connection.peer().role) {
             (channel_kind::META, _) => {
-                let node = node.clone();
+                let (node, share) = (node.clone(), share.clone());
                 let handler = move |request: MetaRequest, _payload, responder| {
-                    node.borrow_mut().request(id, request, responder);
+                    let ask = move |node: &mut Node, request| node.request(id, request, responder);
+                    after_rehearsal(&node, &share, request, Rehearsal::of_request, ask);
                 };
                 channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
             }
             (channel_kind::CALLS, _) => {
-                let node = node.clone();
+                let (node, share) = (node.clone(), share.clone());
                 node.borrow_mut().accepts_notices(id, notices.clone());
-                let handler =
-                    move |call: Call, _payload, responder| node.borrow_mut().call(id, call, responder);
+                let handler = move |call: Call, _payload, responder| {
+                    let ask = move |node: &mut Node, call| node.call(id, call, responder);
+                    after_rehearsal(&node, &share, call, Rehearsal::of_call, ask);
+                };
                 channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
             }
             (channel_kind::ACCESS, _) => {
@@ -541,6 +553,24 @@ async fn serve(
     pusher.abort();
     notifier.abort();
     node.borrow_mut().disconnected(id);
+}
+
+/// Hands a request in: at once, unless it is a read and the disk is cold.
+fn after_rehearsal<R: 'static>(
+    node: &Rc<RefCell<Node>>,
+    share: &Share,
+    request: R,
+    rehearsal: fn(&R) -> Option<Rehearsal>,
+    ask: impl FnOnce(&mut Node, R) + 'static,
+) {
+    let is_cold = node.borrow().read_ahead.is_cold();
+    let Some(rehearsal) = is_cold.then(|| rehearsal(&request)).flatten() else {
+        return ask(&mut node.borrow_mut(), request);
+    };
+    let (read_ahead, file, node) =
+        (node.borrow().read_ahead.clone(), node.borrow().file().clone(), Rc::downgrade(node));
+    let then = move || _ = node.upgrade().map(|node| ask(&mut node.borrow_mut(), request));
+    read_ahead.rehearse(rehearsal, file, share.clone(), then);
 }
 
 async fn serve_channel<Req: DeserializeOwned + 'static, Resp: Serialize + 'static>(

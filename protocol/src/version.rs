@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 /// The oldest protocol version that this build speaks. A cluster that has recorded no version is at this one.
 pub const OLDEST: u16 = 22;
 /// The newest.
-pub const NEWEST: u16 = 25;
+pub const NEWEST: u16 = 26;
 
 /// From this version on a connection carries [`Request::Versions`](crate::monitor::Request::Versions) and
 /// [`Request::FinishUpgrade`](crate::monitor::Request::FinishUpgrade).
@@ -79,6 +79,10 @@ pub const COLD_DATA: u16 = 25;
 /// From this version on a connection carries the listings of [private names](crate::coordination::private), and servers accept
 /// certificates that [manage](crate::access::Scope::manages) a subtree.
 pub const VOLUMES: u16 = 25;
+/// From this version on a metadata server applies a long log while it catches up, and resumes a transfer of the state.
+pub const ARCHIVE: u16 = 26;
+/// From this version on a cluster's stores split a group in steps, and groups are split by size.
+pub const SPLIT_STEPS: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

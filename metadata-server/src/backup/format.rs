@@ -15,11 +15,17 @@ use std::fs::File;
 use std::io::{BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// Version of the file. The rows have their own, in the head.
-pub const BACKUP_FORMAT: u32 = 1;
+/// The newest version of the file. The rows have their own, in the head.
+pub const BACKUP_FORMAT: u32 = 2;
+/// The version without compressed blocks.
+const PLAIN_FORMAT: u32 = 1;
+/// Rows of this format and later ones are compressed: no release that would refuse the file could use them.
+const COMPRESSED_ROWS: u32 = 13;
+const COMPRESSION_LEVEL: i32 = 1;
 
 const MAGIC: &[u8; 8] = b"zabfsbak";
 const BLOCK_MAGIC: [u8; 4] = *b"zblk";
+const COMPRESSED_MAGIC: [u8; 4] = *b"zstd";
 const END_MAGIC: [u8; 4] = *b"zend";
 /// Magic, format, length and checksum of the head.
 const PREFIX_BYTES: usize = 20;
@@ -127,7 +133,8 @@ impl<W: Write> BackupWriter<W> {
         let body = postcard::to_stdvec(&head).map_err(std::io::Error::other)?;
         let mut prefix = [0; PREFIX_BYTES];
         prefix[..8].copy_from_slice(MAGIC);
-        prefix[8..12].copy_from_slice(&BACKUP_FORMAT.to_le_bytes());
+        let format = if head.state_format >= COMPRESSED_ROWS { BACKUP_FORMAT } else { PLAIN_FORMAT };
+        prefix[8..12].copy_from_slice(&format.to_le_bytes());
         prefix[12..16].copy_from_slice(&(body.len() as u32).to_le_bytes());
         let crc = crc32c_append(crc32c(&prefix[8..16]), &body);
         prefix[16..].copy_from_slice(&crc.to_le_bytes());
@@ -148,7 +155,13 @@ impl<W: Write> BackupWriter<W> {
         let number = self.tally.blocks;
         let count = self.tally.add(rows).map_err(BackupError::Rows)?;
         let mut header = [0; BLOCK_HEADER_BYTES];
-        header[..4].copy_from_slice(&BLOCK_MAGIC);
+        let compressed = (self.head.state_format >= COMPRESSED_ROWS)
+            .then(|| zstd::bulk::compress(rows, COMPRESSION_LEVEL).ok())
+            .flatten()
+            .filter(|compressed| compressed.len() < rows.len());
+        let (magic, rows) =
+            compressed.as_deref().map_or((BLOCK_MAGIC, &rows[..]), |body| (COMPRESSED_MAGIC, body));
+        header[..4].copy_from_slice(&magic);
         header[4..8].copy_from_slice(&(rows.len() as u32).to_le_bytes());
         header[8..12].copy_from_slice(&count.to_le_bytes());
         header[16..].copy_from_slice(&number.to_le_bytes());
@@ -255,7 +268,11 @@ impl<R: Read> BackupReader<R> {
             return Ok(None);
         }
         let length = number(&header, 4) as usize;
-        if !header.starts_with(&BLOCK_MAGIC) || length == 0 || length > SNAPSHOT_CHUNK_BYTES_MAX {
+        let is_compressed = header.starts_with(&COMPRESSED_MAGIC);
+        if !(is_compressed || header.starts_with(&BLOCK_MAGIC))
+            || length == 0
+            || length > SNAPSHOT_CHUNK_BYTES_MAX
+        {
             return Err(self.damaged("a block begins with something else"));
         }
         let mut body = vec![0; length];
@@ -263,6 +280,9 @@ impl<R: Read> BackupReader<R> {
         let expected = self.tally.blocks.to_le_bytes();
         if block_crc(&header, &body) != number(&header, 12) || header[16..] != expected {
             return Err(self.damaged("a block does not match its checksum, or is not the next"));
+        }
+        if is_compressed {
+            body = decompress(&body).ok_or_else(|| self.damaged("a block does not decompress"))?;
         }
         let body = Bytes::from(body);
         match self.tally.add(&body) {
@@ -312,6 +332,13 @@ impl<R: Read> BackupReader<R> {
         while self.next_block()?.is_some() {}
         Ok(Summary { head: self.head, rows: self.tally.rows, bytes: self.offset })
     }
+}
+
+/// `None` unless it is one frame that names its size, and that is the size of a block.
+fn decompress(frame: &[u8]) -> Option<Vec<u8>> {
+    let size = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
+    let size = usize::try_from(size).ok().filter(|size| (1..=SNAPSHOT_CHUNK_BYTES_MAX).contains(size))?;
+    zstd::bulk::decompress(frame, size).ok()
 }
 
 /// Reads until the buffer is full or the input ends, and says how much there was.

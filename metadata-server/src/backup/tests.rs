@@ -76,13 +76,30 @@ fn no_cut_and_no_flipped_bit_goes_unnoticed() {
 }
 
 #[test]
+fn only_an_upgraded_clusters_backup_is_compressed() {
+    let write = |state_format| {
+        let mut writer =
+            BackupWriter::new(Vec::new(), BackupHead { state_format, ..head() }).expect("begins");
+        blocks().iter().for_each(|block| writer.push(block).expect("rows"));
+        writer.finish().expect("ends").0
+    };
+    let (plain, compressed) = (write(12), write(13));
+    assert_eq!((plain[8], compressed[8]), (1, 2));
+    assert!(compressed.len() + 200 < plain.len() && !plain.windows(4).any(|bytes| bytes == COMPRESSED_MAGIC));
+    for file in [plain, compressed] {
+        let mut reader = BackupReader::new(Cursor::new(file), Path::new("file")).expect("a head");
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| reader.next_block().expect("whole"))), blocks());
+    }
+}
+
+#[test]
 fn foreign_and_newer_files_are_refused_with_a_sentence() {
     let foreign = read(b"{\"cluster\": \"this is no backup\"}").expect_err("foreign").to_string();
     assert!(foreign.contains("is no backup of zabfs metadata"), "{foreign}");
     let mut newer = backup();
-    newer[8] = 2;
+    newer[8] = 3;
     let newer = read(&newer).expect_err("newer").to_string();
-    assert!(newer.contains("has format 2") && newer.contains("upgrade"), "{newer}");
+    assert!(newer.contains("has format 3") && newer.contains("upgrade"), "{newer}");
     let rows = BackupHead { state_format: FORMAT_VERSION + 1, ..head() };
     let newer = BackupWriter::new(Vec::new(), rows).expect("begins").out;
     let newer = read(&newer).expect_err("newer rows").to_string();

@@ -468,6 +468,7 @@ impl<D: Disk, T> Core<D, T> {
         let work = self.work();
         self.replica.machine = Machine::open(disk)?;
         self.replica.charge(work as usize);
+        self.set_turn_rows(self.replica.options.turn_rows);
         settings::check_version(&mut self.replica);
         Ok(())
     }

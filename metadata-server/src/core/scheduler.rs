@@ -82,6 +82,7 @@ impl<D: Disk, T> Core<D, T> {
     /// before each tick.
     pub fn set_turn_rows(&mut self, rows: u64) {
         self.replica.options.turn_rows = rows.max(1);
+        self.replica.machine.work().set_budget(rows.max(1));
     }
 
     /// Transactions of more bytes take several entries of the log, instead of those of more than 1 MiB.

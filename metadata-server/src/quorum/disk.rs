@@ -4,13 +4,14 @@
 //! reports the highest token that is durable. The first failure ends it: nothing after it is written or reported.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use protocol::metrics::Operations;
 use tokio::sync::Notify;
 
+use super::archive::{Extent, Retention};
 use super::error::StorageError;
 use super::files::Directory;
 use super::log_store::{LogStore, make_spare};
@@ -42,18 +43,27 @@ struct Shared {
     stops_cleanly: AtomicBool,
     changed: Notify,
     latencies: Arc<Mutex<Operations>>,
+    /// What the archive holds, and what it is to keep.
+    archive: Mutex<(Extent, Retention)>,
+}
+
+impl Shared {
+    fn archive(&self) -> MutexGuard<'_, (Extent, Retention)> {
+        self.archive.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Disk {
     /// Starts the thread. `keep` lives as long as it does (the directory's lock).
     pub(super) fn start(
         directory: Arc<dyn Directory>,
-        stream: DiskStream,
+        mut stream: DiskStream,
         segment_bytes: u64,
         keep: impl Send + 'static,
     ) -> Result<Disk, StorageError> {
         let (sender, receiver) = mpsc::channel();
         let shared = Arc::new(Shared::default());
+        shared.archive().0 = stream.log().extent();
         let spare = Arc::new(SpareMaker { directory, segment_bytes, is_running: AtomicBool::new(false) });
         let writer = Writer { stream, shared: shared.clone(), spare };
         let (lives, ended) = mpsc::channel();
@@ -99,6 +109,15 @@ impl Disk {
         self.shared.latencies.clone()
     }
 
+    pub(super) fn extent(&self) -> Extent {
+        self.shared.archive().0
+    }
+
+    /// Holds from the next operation on.
+    pub(super) fn retain(&self, retention: Retention) {
+        self.shared.archive().1 = retention;
+    }
+
     /// The highest token that is durable; 0 at first.
     pub(super) fn durable(&self) -> u64 {
         self.shared.durable.load(Ordering::Acquire)
@@ -111,7 +130,7 @@ impl Disk {
     }
 
     fn failure(&self) -> StorageError {
-        let mut failure = self.shared.failure.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut failure = self.shared.failure.lock().unwrap_or_else(PoisonError::into_inner);
         failure.take().unwrap_or(StorageError::ThreadGone)
     }
 
@@ -151,9 +170,17 @@ struct Writer {
 impl Writer {
     fn run(mut self, operations: &Receiver<DiskOperation>) {
         let _farewell = Farewell(self.shared.clone());
-        while let Ok(first) = operations.recv() {
-            if let Err(error) = self.commit_group(first, operations) {
-                *self.shared.failure.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(error);
+        loop {
+            let is_busy = self.stream.log().has_surplus();
+            let next =
+                if is_busy { operations.try_recv() } else { operations.recv().map_err(TryRecvError::from) };
+            let done = match next {
+                Ok(first) => self.commit_group(first, operations),
+                Err(TryRecvError::Empty) => self.purge(&Group::default()),
+                Err(TryRecvError::Disconnected) => break,
+            };
+            if let Err(error) = done {
+                *self.shared.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
                 return;
             }
         }
@@ -180,11 +207,19 @@ impl Writer {
         self.stream.commit(&group)?;
         self.shared.backlog_bytes.fetch_sub(group.bytes(), Ordering::Relaxed);
         self.report(group.token());
-        let mut latencies = self.shared.latencies.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut latencies = self.shared.latencies.lock().unwrap_or_else(PoisonError::into_inner);
         latencies.record("commit", started.elapsed(), group.bytes());
         drop(latencies);
-        self.stream.purge(&group)?;
+        self.purge(&group)?;
         self.spare.make_if_due(self.stream.log());
+        Ok(())
+    }
+
+    fn purge(&mut self, group: &Group) -> Result<(), StorageError> {
+        let retention = self.shared.archive().1;
+        self.stream.log().retain(retention);
+        self.stream.purge(group)?;
+        self.shared.archive().0 = self.stream.log().extent();
         Ok(())
     }
 

@@ -17,7 +17,7 @@ use zab::{
 };
 
 use super::disk::Disk;
-use super::driver::{Driver, Files};
+use super::driver::{CatchUps, Driver, Files, Space};
 use super::error::StorageError;
 use super::state_machine::SNAPSHOT_CHUNK_BYTES_MAX;
 use super::storage::{Storage, current_state_id, random_bytes};
@@ -51,8 +51,6 @@ impl QuorumConfig {
             // The log is in memory too. Beyond the bound, which checkpoints that lag behind reach, clients wait.
             log_window_bytes: 16 << 20,
             log_bytes_max: 128 << 20,
-            // Only while a server gets a snapshot: enough for 10,000 changes per second and a state of 10 GiB.
-            log_pinned_bytes_max: 1 << 30,
             ..zab::Config::new(id)
         };
         QuorumConfig { zab, peers, checkpoint_interval_ms: 5_000, checkpoint_bytes: 8 << 20 }
@@ -151,6 +149,9 @@ pub(super) struct Inner {
     pub(super) hints: BTreeMap<PeerId, String>,
     /// What followers last acknowledged to this server.
     pub(super) acknowledged: RefCell<BTreeMap<PeerId, Zxid>>,
+    pub(super) space: Cell<Option<Space>>,
+    /// Of this leadership.
+    pub(super) catch_ups: RefCell<CatchUps>,
     /// Of the clock that goes on in suspend.
     pub(super) started: Duration,
     /// The driver is to look for outputs.
@@ -190,13 +191,15 @@ impl Quorum {
             network,
             hints,
             acknowledged: RefCell::default(),
+            space: Cell::new(None),
+            catch_ups: RefCell::default(),
             started: since_boot(),
             wake: Notify::new(),
             stop: Cell::new(false),
             disk_latencies: disk.latencies(),
         };
         let quorum = Quorum { inner: Rc::new(inner) };
-        let files = Files { path, directory, state_id };
+        let files = Files { path, directory, state_id, segment_bytes: log_options.segment_bytes };
         let driver = Driver::new(quorum.clone(), &config, disk, files, applied, events);
         Ok((quorum, driver))
     }

@@ -1,6 +1,7 @@
 //! The transaction log: segments on disk, group commit, truncation, purging.
 //!
 //! ```text
+//! log-0000000000000000-0000000000000003   before the log's start: kept in the archive
 //! log-0000000000000000-0000000000000004   full: ends where the header of 5 says
 //! log-0000000000000000-0000000000000005   current: batches, then zeros
 //! spare                                   zeroed and synced, becomes the next segment by a rename
@@ -12,13 +13,14 @@
 //! with other bytes; a segment gets its name only when its header is durable, and batches only when its name is.
 //! After any failure the store refuses everything ([`StorageError::Poisoned`]).
 //!
-//! The log is in memory too (in [`zab::Peer`]), so nothing is read back but at the start.
+//! The log is in memory too (in [`zab::Peer`]), so only the archive is read back after the start.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use zab::{Entry, Zxid, mutant};
 
+use super::archive::{Extent, Retention, begins_after};
 use super::error::{LogDamaged, StorageError};
 use super::files::{Directory, DiskFile, write_zeros};
 use super::log_scan::{LogImage, scan};
@@ -135,7 +137,7 @@ impl OpenedLog {
     /// The disk failed.
     pub fn resume(self) -> Result<LogStore, StorageError> {
         let OpenedLog { directory, options, mark, image } = self;
-        remove_garbage(&*directory, &image)?;
+        let archived_from = remove_garbage(&*directory, &image)?;
         let Some(last_segment) = image.segments.last().filter(|_| image.last >= image.start) else {
             // Nothing that reaches the start is left: continue with an empty log behind everything.
             let number = image.segments.last().map_or(0, |header| header.number) + 1;
@@ -161,6 +163,7 @@ impl OpenedLog {
             options,
             mark,
             segments: image.segments.into(),
+            archived: Archived { from: archived_from, ..Archived::default() },
             file,
             file_len: len,
             offset: image.end,
@@ -171,22 +174,28 @@ impl OpenedLog {
             has_wished_spare: false,
             is_poisoned: false,
         };
+        store.archive_from(archived_from);
         store.write_mark()?;
         Ok(store)
     }
 }
 
-/// Removes what the intact part does not need: segments behind damage, of other generations, spares.
-fn remove_garbage(directory: &dyn Directory, image: &LogImage) -> Result<(), StorageError> {
+/// Removes what the intact part does not need: segments behind damage, before a gap and of other generations, and spares.
+/// Returns the number of the oldest segment.
+fn remove_garbage(directory: &dyn Directory, image: &LogImage) -> Result<u64, StorageError> {
     let names = directory.list().map_err(StorageError::io("list", "the data directory"))?;
+    let numbers: BTreeSet<u64> =
+        names.iter().filter_map(|name| segment_number(name, image.generation)).collect();
+    let first = image.segments.first().map_or(0, |header| header.number);
+    let oldest = (0..first).rev().take_while(|number| numbers.contains(number)).last().unwrap_or(first);
     let is_kept = |name: &str| match segment_number(name, image.generation) {
-        Some(number) => image.segments.iter().any(|header| header.number == number),
+        Some(number) => image.segments.last().is_some_and(|last| (oldest..=last.number).contains(&number)),
         None => !is_segment(name) && !is_spare(name),
     };
     for name in names.iter().filter(|name| !is_kept(name)) {
         directory.remove(name).map_err(StorageError::io("remove", name))?;
     }
-    Ok(())
+    Ok(oldest)
 }
 
 /// Zeros everything behind the end, and makes the part before it durable: a process that was killed leaves a
@@ -209,6 +218,16 @@ fn settle_tail(file: &mut dyn DiskFile, image: &LogImage, len: u64) -> std::io::
     file.sync()
 }
 
+/// The segments before those of the log.
+#[derive(Clone, Copy, Debug, Default)]
+struct Archived {
+    /// The number of the oldest; without any, that of the log's first.
+    from: u64,
+    /// The positions at which that segment begins and ends.
+    oldest: (Zxid, Zxid),
+    retention: Retention,
+}
+
 /// The log, open for appending. Operations are staged in memory and become durable together.
 pub struct LogStore {
     directory: Arc<dyn Directory>,
@@ -216,6 +235,7 @@ pub struct LogStore {
     mark: SlotFile,
     /// Oldest first; the last one is the current one.
     segments: VecDeque<SegmentHeader>,
+    archived: Archived,
     file: Box<dyn DiskFile>,
     file_len: u64,
     /// Where the next batch goes.
@@ -255,6 +275,11 @@ impl LogStore {
             options,
             mark,
             segments: VecDeque::from([header]),
+            archived: Archived {
+                from: header.number,
+                oldest: (header.prev, header.prev),
+                ..Archived::default()
+            },
             file,
             file_len,
             offset: SEGMENT_HEADER_BYTES as u64,
@@ -291,7 +316,7 @@ impl LogStore {
 
     /// Segment files in use.
     pub fn segment_count(&self) -> usize {
-        self.segments.len()
+        (self.current().number + 1 - self.archived.from) as usize
     }
 
     /// Bytes staged for the next [`commit`](Self::commit).
@@ -352,8 +377,8 @@ impl LogStore {
         .map(|()| true)
     }
 
-    /// Takes whole segments out that hold nothing after `upto`. Four are kept to be used again; beyond them one is removed,
-    /// and the rest is left to the next calls.
+    /// Takes whole segments out that hold nothing after `upto`. Of those that the archive does not keep, four are kept to be
+    /// used again; beyond them one is removed, and the rest is left to the next calls.
     ///
     /// # Errors
     /// The disk failed; poisons the log.
@@ -361,9 +386,16 @@ impl LogStore {
         self.guarded(|log| {
             // Everything alive in a segment was in the log when the next segment began.
             while log.segments.get(1).is_some_and(|next| next.prev <= upto) {
-                let Some(oldest) = log.segments.pop_front() else { break };
-                let name = segment_name(oldest.generation, oldest.number);
+                log.segments.pop_front();
+                log.archive_from(log.archived.from);
+            }
+            while log.has_surplus() {
+                let name = segment_name(log.generation(), log.archived.from);
+                log.archive_from(log.archived.from + 1);
                 let names = log.directory.list().map_err(StorageError::io("list", "the data directory"))?;
+                if !names.contains(&name) {
+                    continue;
+                }
                 let Some(free) = USED.iter().find(|used| !names.iter().any(|name| name == *used)) else {
                     return log.directory.remove(&name).map_err(StorageError::io("remove", &name));
                 };
@@ -371,6 +403,35 @@ impl LogStore {
             }
             Ok(())
         })
+    }
+
+    /// Says what the next purges keep.
+    #[doc(hidden)]
+    pub fn retain(&mut self, retention: Retention) {
+        self.archived.retention = retention;
+    }
+
+    /// What the archive holds.
+    #[doc(hidden)]
+    pub fn extent(&self) -> Extent {
+        let count = self.segments[0].number - self.archived.from;
+        Extent { start: self.archived.oldest.0, bytes: count * self.options.segment_bytes }
+    }
+
+    /// Whether a purge would remove a segment of the archive.
+    pub(super) fn has_surplus(&self) -> bool {
+        let bytes = self.extent().bytes;
+        bytes > 0 && !self.archived.retention.keeps(bytes, self.archived.oldest.1)
+    }
+
+    fn archive_from(&mut self, from: u64) {
+        let first = self.segments[0];
+        let begins = |number: u64| {
+            let stored =
+                (number < first.number).then(|| begins_after(&*self.directory, first.generation, number));
+            stored.flatten().unwrap_or(first.prev)
+        };
+        self.archived = Archived { from, oldest: (begins(from), begins(from + 1)), ..self.archived };
     }
 
     /// Starts a new, empty log beside the old one. Which of the two counts is decided by the record, which is to
@@ -384,6 +445,7 @@ impl LogStore {
             let header = first_segment(generation, start);
             (log.file, log.file_len) = make_segment(&*log.directory, &header, log.options.segment_bytes)?;
             log.segments = VecDeque::from([header]);
+            log.archive_from(header.number);
             log.offset = SEGMENT_HEADER_BYTES as u64;
             log.sequence = header.sequence;
             log.durable_last = start;

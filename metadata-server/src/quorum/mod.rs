@@ -5,10 +5,11 @@
 //! | [`state_machine`] | what the replicated state machine must offer |
 //! | `handle` | [`Quorum`]: what the rest of the server uses |
 //! | `driver` | [`Driver`]: the loop of events and outputs |
-//! | `transport`, `snapshot` | links among metadata servers; a snapshot on its way |
+//! | `transport`, `snapshot`, `transfer` | links among metadata servers; a snapshot on its way; one that can be resumed |
 //! | `disk`, [`stream`] | the thread that writes, with group commit; what it does |
 //! | `storage` | [`Storage`]: a server's directory, opened |
 //! | [`log_store`], `log_scan`, `segment` | the transaction log, reading it back, its format |
+//! | `archive` | older segments, for followers that were away |
 //! | `slots` | small files replaced atomically: the record, the mark |
 //! | [`files`] | the file operations that they need |
 //!
@@ -20,6 +21,8 @@
 //! driver.run(state).await?;
 //! ```
 
+#[doc(hidden)]
+pub mod archive;
 mod disk;
 mod driver;
 pub mod error;
@@ -33,9 +36,11 @@ mod snapshot;
 pub mod state_machine;
 pub(crate) mod storage;
 pub mod stream;
+mod transfer;
 mod transport;
 
 pub use driver::Driver;
+pub(crate) use driver::Space;
 pub use error::{LogDamaged, StorageError};
 pub use handle::{PeerStatus, Quorum, QuorumConfig, QuorumError, QuorumStatus, TXN_BYTES_MAX};
 pub use log_store::LogOptions;

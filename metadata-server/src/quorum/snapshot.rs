@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocol::channel_kind;
-use protocol::transport::{Connection, FrameReceiver, TransportError};
+use protocol::transport::{Connection, FrameReceiver, FrameSender, TransportError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -55,6 +55,8 @@ pub(super) enum SnapshotError {
     Checksum { length: u64, crc: u32, sent_length: u64, sent_crc: u32 },
     #[error("the receiver took nothing for {} s: its disk may hang", CHUNK_TIMEOUT.as_secs())]
     NotTaken,
+    #[error("the disk lacks {} MiB for a second state", lacks.div_ceil(1 << 20))]
+    NoRoom { lacks: u64 },
     #[error("the thread that reads or writes the state ended early")]
     ThreadGone,
     #[error("the directory could not be synced: {0}")]
@@ -83,6 +85,18 @@ impl Tally {
 pub(super) async fn send(
     connection: Connection,
     id: u64,
+    source: Box<dyn SnapshotSource>,
+) -> Result<SnapshotDescriptor, SnapshotError> {
+    let hello = Hello::Snapshot { id, zxid: source.zxid() };
+    let (mut sender, _answers) = connection.open_channel(channel_kind::ZAB).await?.split();
+    sender.send(&hello, Bytes::new()).await?;
+    send_chunks(sender, id, source).await
+}
+
+/// Sends what follows the first frame.
+pub(super) async fn send_chunks(
+    mut sender: FrameSender,
+    id: u64,
     mut source: Box<dyn SnapshotSource>,
 ) -> Result<SnapshotDescriptor, SnapshotError> {
     let zxid = source.zxid();
@@ -95,9 +109,6 @@ pub(super) async fn send(
             }
         }
     });
-    let channel = connection.open_channel(channel_kind::ZAB).await?;
-    let (mut sender, _answers) = channel.split();
-    sender.send(&Hello::Snapshot { id, zxid }, Bytes::new()).await?;
     let mut tally = Tally::default();
     while let Some(chunk) = waiting.recv().await {
         let chunk = chunk?;
@@ -212,7 +223,7 @@ enum Order {
 }
 
 /// Waits for `work` and reports progress meanwhile.
-async fn alive<T>(work: impl Future<Output = T>, progress: &impl Fn()) -> T {
+pub(super) async fn alive<T>(work: impl Future<Output = T>, progress: &impl Fn()) -> T {
     tokio::pin!(work);
     loop {
         tokio::select! {

@@ -76,6 +76,13 @@ pub trait StateMachine {
     /// The storage failed; ends the role.
     fn snapshot_source(&mut self) -> Result<Box<dyn SnapshotSource>, StateError>;
 
+    /// The file below the state, if it is one of rows. Then a transfer that broke off is resumed, and
+    /// [`snapshot_source`](Self::snapshot_source) and [`snapshot_sink`](Self::snapshot_sink) are for older servers only.
+    #[doc(hidden)]
+    fn state_file(&self) -> Option<crate::disk_layer::StateFile> {
+        None
+    }
+
     /// Begins to receive a snapshot into a new file at `path`, of which nothing exists (leftovers were removed).
     /// The running state does not change.
     ///

@@ -5,6 +5,7 @@
 //! DIR/record                  zab's record and whose directory this is; see `slots`
 //! DIR/mark, log-*             the log; `spare` and `used-*` become its next segments
 //! DIR/state-ID.redb           the state; the record's snapshot says which ID is current, 0 if it has none
+//! DIR/transfer.redb           the part of a leader's state that has arrived
 //! DIR/state-ID.damaged        a state that was found damaged, until there is a whole one
 //! ```
 
@@ -309,7 +310,7 @@ pub(crate) fn is_in_use(path: &Path) -> std::io::Result<bool> {
 
 /// Whether a file of this name is part of what a metadata server keeps.
 pub(crate) fn is_own(name: &str) -> bool {
-    let others = ["mark", "record.new", "mark.new"];
+    let others = ["mark", "record.new", "mark.new", super::transfer::PARTIAL];
     name == RECORD
         || name.starts_with("log-")
         || is_spare(name)

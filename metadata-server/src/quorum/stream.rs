@@ -167,12 +167,13 @@ impl DiskStream {
         Ok(())
     }
 
-    /// Removes what the group says is not needed any more.
+    /// Removes what the group says is not needed any more, and what the archive no longer keeps.
     ///
     /// # Errors
     /// The disk failed.
     pub fn purge(&mut self, group: &Group) -> Result<(), StorageError> {
-        group.purge.map_or(Ok(()), |upto| self.log.purge(upto))
+        let upto = group.purge.or(self.log.has_surplus().then_some(Zxid::ZERO));
+        upto.map_or(Ok(()), |upto| self.log.purge(upto))
     }
 
     fn save_record(&mut self, record: Record) -> Result<(), StorageError> {

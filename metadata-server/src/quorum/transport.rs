@@ -15,6 +15,7 @@
 //! channel ZAB   first frame: header Hello
 //!   Messages    frames: header (), payload postcard(zab::Message)
 //!   Snapshot    frames: header SnapshotFrame, payload the chunk; see `snapshot`
+//!   Transfer    likewise, and answers; see `transfer`
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -35,6 +36,8 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 use zab::{Body, DataUuid, Membership, Message, PeerId, Zxid};
+
+use super::transfer::Offer;
 
 /// Bytes that wait to be sent to one peer. Zab has at most half of it on the way to one follower.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
@@ -70,6 +73,12 @@ pub(super) enum Hello {
         id: u64,
         zxid: Zxid,
     },
+    /// From [`protocol::version::ARCHIVE`] on.
+    Transfer {
+        id: u64,
+        zxid: Zxid,
+        offer: Offer,
+    },
 }
 
 /// What the network tells the driver.
@@ -88,6 +97,8 @@ pub(super) enum NetworkEvent {
         id: u64,
         zxid: Zxid,
         receiver: FrameReceiver,
+        /// With the way back, if it is a transfer.
+        offer: Option<Box<(Offer, FrameSender)>>,
     },
 }
 
@@ -271,7 +282,15 @@ impl Inner {
                 self.start_reading(from, uuid, incarnation, sender, receiver).await;
             }
             Hello::Snapshot { id, zxid } => {
-                let _ = self.events.send(NetworkEvent::SnapshotOffered { from, id, zxid, receiver }).await;
+                let _ = self
+                    .events
+                    .send(NetworkEvent::SnapshotOffered { from, id, zxid, receiver, offer: None })
+                    .await;
+            }
+            Hello::Transfer { id, zxid, offer } => {
+                let offer = Some(Box::new((offer, sender)));
+                let _ =
+                    self.events.send(NetworkEvent::SnapshotOffered { from, id, zxid, receiver, offer }).await;
             }
         }
     }

@@ -42,6 +42,11 @@ pub trait Broadcast {
         zab::Health::default()
     }
 
+    /// Leader: a sentence for each follower that is catching up from the disk.
+    fn catching_up(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Leader: whether no other leader can exist at this moment.
     fn lease_valid(&self) -> bool;
 

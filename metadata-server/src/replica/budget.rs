@@ -1,12 +1,13 @@
 //! Bounds the work between two moments at which the driver can hear and answer the other servers.
 //!
-//! Work is counted in rows. A tick has one budget, and so has everything that is handed in between two ticks.
+//! Work is counted in rows, and so are waits for the disk. A tick has one budget, and so has everything that is handed in between two ticks.
 
 use super::Replica;
 use crate::state::Disk;
 
 /// A budget that takes a server about 10 ms.
 pub const TURN_ROWS_DEFAULT: u64 = 16_384;
+pub(crate) const TURN_MICROSECONDS: u64 = 10_000;
 /// No more work begins while so many budgets of rows are proposed and not applied: they may all commit at once.
 const UNDER_WAY_BUDGETS: u64 = 2;
 

@@ -15,13 +15,13 @@
 use super::key::{Key, is_transient, is_written_once};
 use super::row_cache::RowCache;
 use super::rows::{Blocks, Changes, RowKey, Rows};
+use super::work::Work;
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use zab::mutant;
 
 /// Changes by key; `None` deletes.
@@ -39,6 +39,11 @@ pub trait Disk {
 
     /// At most `limit` keys and values in `[from, to)`, in order.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Key, Bytes)>, StoreError>;
+
+    /// How long reads have waited for the disk since the last call, in rows of work that take as long.
+    fn take_wait(&self) -> u64 {
+        0
+    }
 }
 
 /// A disk layer in memory, for tests and the simulator.
@@ -59,6 +64,11 @@ pub trait View {
 
     /// At most `limit` keys and values in `[from, to)`, in order.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Key, Bytes)>, StoreError>;
+
+    /// How long all reads so far have waited for the disk, in budgets of one turn.
+    fn budgets_waited(&self) -> u64 {
+        0
+    }
 }
 
 /// All layers of one server.
@@ -78,23 +88,10 @@ pub struct Layers<D: ?Sized> {
     disk: D,
 }
 
-/// Counts work, in rows that were read or written.
-#[derive(Debug, Default)]
-pub(crate) struct Work(AtomicU64);
-
-impl Work {
-    pub(crate) fn add(&self, rows: usize) {
-        // One thread counts.
-        self.0.store(self.total() + rows as u64, Ordering::Relaxed);
-    }
-
-    pub(crate) fn total(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
 /// Beginning a scan takes as long as reading so many rows.
 const SCAN_ROWS: usize = 4;
+/// Rows that are taken from the disk at a time. A scan cannot stop within them.
+const SCAN_BATCH_ROWS: usize = 256;
 
 impl<D: Disk> Layers<D> {
     /// Only a disk layer.
@@ -230,9 +227,9 @@ impl<D: Disk + ?Sized> Layers<D> {
         let (mut from, mut spare) = (from.to_vec(), 1usize);
         while result.len() < limit {
             // Deleted keys make a batch of the disk layer yield fewer than asked for: go on behind it.
-            let want = (limit - result.len()).saturating_add(spare).min(4096);
+            let want = (limit - result.len()).saturating_add(spare).min(SCAN_BATCH_ROWS);
             spare = spare.saturating_mul(4);
-            let base = self.disk.scan(&from, to, want)?;
+            let base = self.read_disk(|disk| disk.scan(&from, to, want))?;
             self.work.add(SCAN_ROWS + base.len());
             let is_last = base.len() < want;
             for (key, value) in base {
@@ -249,6 +246,15 @@ impl<D: Disk + ?Sized> Layers<D> {
         }
         result.truncate(limit);
         Ok(result)
+    }
+
+    fn read_disk<T>(&self, read: impl FnOnce(&D) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        if !self.work.may_wait() {
+            return Err(StoreError("a preparation has waited for the disk long enough".into()));
+        }
+        let result = read(&self.disk);
+        self.work.add_wait(self.disk.take_wait());
+        result
     }
 
     /// What stands above the disk in `[from, to)`.
@@ -275,7 +281,7 @@ impl<D: Disk + ?Sized> Layers<D> {
         if let Some(known) = self.cache.borrow().get(key) {
             return Ok(known.clone());
         }
-        let value = self.disk.get(key.as_slice())?;
+        let value = self.read_disk(|disk| disk.get(key.as_slice()))?;
         self.cache.borrow_mut().note(key, value.clone());
         Ok(value)
     }
@@ -332,6 +338,10 @@ impl<D: Disk + ?Sized> View for Committed<'_, D> {
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Key, Bytes)>, StoreError> {
         self.0.scan_layers(from, to, limit, false)
+    }
+
+    fn budgets_waited(&self) -> u64 {
+        self.0.work.budgets_waited()
     }
 }
 

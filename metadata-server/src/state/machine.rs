@@ -1,13 +1,14 @@
 //! The state machine of one server: layers, progress, and the committed cluster map kept decoded.
 
 use super::key::{self, Key};
-use super::layers::{Disk, Layers, StoreError, View, Work, Writes};
+use super::layers::{Disk, Layers, StoreError, View, Writes};
 use super::open::OpenTable;
 use super::parts::{Entry, Parts};
 use super::prep::{PrepError, load};
 use super::record::{Counters, FORMAT_VERSION, FORMAT_VERSION_OLDEST, Progress, encode};
 use super::rows::Changes;
 use super::txn::{Row, Txn, Wire};
+use super::work::Work;
 use crate::cluster::settings::{self, rows};
 use crate::tree::coordination::Announcements;
 use crate::tree::files::{Paused, Prep};

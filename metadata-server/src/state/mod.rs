@@ -20,7 +20,10 @@ pub mod prep;
 pub mod record;
 mod row_cache;
 pub(crate) mod rows;
+#[doc(hidden)]
+pub mod transfer;
 pub mod txn;
+mod work;
 
 pub use crate::cluster::placement::{balance, forecast, planner};
 pub use crate::tree::check::examine;
@@ -32,3 +35,4 @@ pub(crate) use prep::{DEFAULT_POOL, NewSession, PrepError, RESERVED_NAME, Result
 pub(crate) use record::{
     Counters, Dentry, FORMAT_VERSION, Inode, Purge, Session, SessionKind, encode, encode_row, or_default,
 };
+pub(crate) use work::{Patience, Work};

@@ -15,7 +15,8 @@ use zab::mutant;
 /// protocol version is recorded. 11: there may be stale sessions, the trash has a size and origins, and
 /// znodes have long names, former ACLs and an event log in blocks. There may be snapshots, records of objects, and
 /// access keys. 12: there may be holders of snapshots, permissions above them, and mirrors.
-pub const FORMAT_VERSION: u32 = 12;
+/// 13: its backups are compressed.
+pub const FORMAT_VERSION: u32 = 13;
 /// The oldest that is read. A state has the newest that its cluster's protocol version allows, from the first transaction on
 /// that needs it.
 pub const FORMAT_VERSION_OLDEST: u32 = 2;

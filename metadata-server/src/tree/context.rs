@@ -128,7 +128,9 @@ impl Context<'_> {
             decide(prep)
         };
         let bytes_before = self.slices.resumed.as_ref().map_or(0, |paused| paused.bytes);
-        match self.replica.machine.prepare_slice(self.now.wall, self.slices.resumed.take(), rows, decide) {
+        let (machine, resumed) = (&self.replica.machine, self.slices.resumed.take());
+        let prepared = machine.work().hurry(|| machine.prepare_slice(self.now.wall, resumed, rows, decide));
+        match prepared.ok_or(MetaError::Overloaded)? {
             Ok(prepared) => {
                 let (txn, value) = prepared.map_err(|refusal| self.refuse(refusal))?;
                 Ok((value, self.submit_unless_leased(asking, txn)?))

@@ -92,5 +92,5 @@ pub(super) fn quorum_warnings(cx: &Context<'_>) -> Vec<String> {
              leader: check their load and network, or raise that with 'zabfs config set election_timeout'"
         )
     });
-    hung.chain(slow).chain(elections).collect()
+    hung.chain(slow).chain(elections).chain(cx.quorum.catching_up()).collect()
 }

@@ -1,19 +1,50 @@
-//! The default pool gets more placement groups as data servers are added.
+//! The default pool gets more placement groups as data servers are added, and every pool as its groups grow.
 
-use super::prep::{pg_num_max, split_default_pool};
+use super::prep::{COPIES_MAX, GROUPS_PER_SERVER, pg_num_max, split_pool};
+use crate::cluster::map::led_groups;
 use crate::cluster::placement::waits_for;
 use crate::cluster::{Context, settings};
 use crate::state::DEFAULT_POOL;
 use crush::CrushMap;
+use protocol::PoolId;
 use protocol::map::Pool;
 use protocol::settings::{PG_AUTOSCALE, Setting};
 use protocol::text::escape_word;
 use protocol::version;
+use std::collections::BTreeMap;
 
 /// With fewer replicas per server than this, one more on the fullest server wastes over 6 % of the space.
 const REPLICAS_PER_SERVER_MIN: u64 = 16;
 /// A pool that has too few gets at least this many, so that it is split rarely.
 const REPLICAS_PER_SERVER: u64 = 32;
+
+/// A pool whose groups have more on average is split. A group serves nothing while its objects move, and moves to another
+/// server as a whole.
+const GROUP_OBJECTS_MAX: u64 = 65_536;
+const GROUP_BYTES_MAX: u64 = 128 << 30;
+
+/// A pool whose groups are too large, and twice their number. The servers and the map must have room for that.
+fn oversized_pool(cx: &Context<'_>) -> Option<(PoolId, u32)> {
+    let (map, version) = (cx.replica.machine.map(), cx.replica.machine.cluster_version());
+    let mut sizes: BTreeMap<PoolId, (u64, u64)> = BTreeMap::new();
+    for (_, pg, report) in led_groups(&cx.servers.reports, map) {
+        let (objects, bytes) = sizes.entry(pg.pool).or_default();
+        (*objects, *bytes) = (*objects + report.objects, *bytes + report.bytes);
+    }
+    let servers = map.data_servers.values().filter(|info| info.reweight > 0).count() as u64;
+    let replicas = |pool: &Pool| u64::from(pool.pg_num) * u64::from(pool.size);
+    let room = (servers * u64::from(GROUPS_PER_SERVER))
+        .min(COPIES_MAX / 2)
+        .saturating_sub(map.pools.values().map(replicas).sum());
+    sizes.into_iter().find_map(|(id, (objects, bytes))| {
+        let pool = map.pools.get(&id)?;
+        let groups = u64::from(pool.pg_num);
+        let is_large = objects > groups * GROUP_OBJECTS_MAX || bytes > groups * GROUP_BYTES_MAX;
+        let wanted = (pool.pg_num + 1).next_power_of_two();
+        let fits = wanted <= pg_num_max(version) && replicas(pool) <= room;
+        (is_large && fits && version >= version::SPLIT_STEPS).then_some((id, wanted))
+    })
+}
 
 /// The number of groups that a pool needs on so many servers, if it has too few.
 fn wanted_pg_num(pool: &Pool, servers: u64, pg_num_max: u32) -> Option<u32> {
@@ -46,18 +77,16 @@ fn autoscales(cx: &Context<'_>) -> Option<bool> {
 
 /// Raises `pg_num` if that is wanted and every group is clean. Returns whether it proposed that.
 pub(crate) fn autoscale(cx: &mut Context<'_>, crush: &CrushMap) -> bool {
-    let Some((_, servers, pg_num)) = undersized_pool(cx, crush) else { return false };
+    let by_servers = undersized_pool(cx, crush).map(|(_, _, pg_num)| (DEFAULT_POOL, pg_num));
+    let Some((id, pg_num)) = by_servers.or_else(|| oversized_pool(cx)) else { return false };
     if autoscales(cx) != Some(true) || waits_for(cx.replica.machine.map()).is_some() {
         return false;
     }
-    let result = cx.propose(|txn| split_default_pool(txn, pg_num));
+    let name = escape_word(&cx.replica.machine.map().pools[&id].name).to_string();
+    let result = cx.propose(|txn| split_pool(txn, id, pg_num));
     match &result {
-        Ok(()) => {
-            tracing::info!("the default pool grows to {pg_num} placement groups for {servers} data servers")
-        }
-        Err(error) => {
-            tracing::warn!("the default pool cannot grow to {pg_num} placement groups: {error}")
-        }
+        Ok(()) => tracing::info!("pool '{name}' grows to {pg_num} placement groups"),
+        Err(error) => tracing::warn!("pool '{name}' cannot grow to {pg_num} placement groups: {error}"),
     }
     result.is_ok()
 }

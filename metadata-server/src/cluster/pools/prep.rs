@@ -25,9 +25,9 @@ const CHUNK_SIZES: std::ops::RangeInclusive<u32> = 64 << 10..=CHUNK_SIZE_MAX;
 pub(crate) const INLINE_LIMIT_MAX: u32 = 64 << 10;
 /// Most copies of all groups of all pools, one more for each group: the whole map has to fit into one message of 8 MiB, with a learner
 /// beside every copy.
-const COPIES_MAX: u64 = 150_000;
+pub(super) const COPIES_MAX: u64 = 150_000;
 /// Placement groups that one server carries with ease, copies counted.
-const GROUPS_PER_SERVER: u32 = 300;
+pub(super) const GROUPS_PER_SERVER: u32 = 300;
 /// Longest name of a pool in bytes.
 const NAME_MAX: usize = 64;
 /// Groups that are placed to see whether a rule finds enough servers.
@@ -173,9 +173,9 @@ fn set_pool(txn: &mut dyn Transaction, name: &str, settings: &PoolSettings) -> R
     Ok(())
 }
 
-/// Gives the default pool at least so many groups.
-pub(super) fn split_default_pool(txn: &mut dyn Transaction, pg_num: u32) -> Result<()> {
-    let Some(pool) = txn.load::<Pool>(&key::map_pool(DEFAULT_POOL))? else { return Ok(()) };
+/// Gives a pool at least so many groups.
+pub(super) fn split_pool(txn: &mut dyn Transaction, id: PoolId, pg_num: u32) -> Result<()> {
+    let Some(pool) = txn.load::<Pool>(&key::map_pool(id))? else { return Ok(()) };
     set_pool(
         txn,
         &pool.name,

@@ -14,6 +14,7 @@ fn format_of(version: u16) -> u32 {
         ..=22 => 9,
         23 => 10,
         24 => 11,
+        25 => 12,
         _ => FORMAT_VERSION,
     }
 }

@@ -9,23 +9,26 @@
 //! | disk thread, spare thread (`disk`) | log, record, mark | with the driver |
 //! | dialers and readers (`transport`) | nothing but queues | with the driver |
 //! | checkpoint (blocking) | the current state file | one at a time, detached from the commit path |
+//! | archive reader (blocking) | nothing | for one segment at a time |
 //! | snapshot sender, receiver (blocking) | a new state file | one per follower; one |
 //!
 //! Nothing here holds a lock while it waits, and no lock is shared between snapshots, checkpoints and commits.
 
+mod catch_up;
 mod checkpoints;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
-use zab::{Body, Membership, Output, PeerId, Role, SnapshotDescriptor, Tick, Zxid};
+use zab::{ArchiveRead, Body, Entry, Membership, Output, PeerId, Role, SnapshotDescriptor, Tick, Zxid};
 
+use super::archive::Archive;
 use super::disk::{Disk, DiskOperation};
 use super::error::StorageError;
 use super::files::Directory;
@@ -33,7 +36,10 @@ use super::handle::{Quorum, QuorumConfig, QuorumError, addresses};
 use super::snapshot::{Reception, SnapshotError};
 use super::state_machine::{StateError, StateMachine};
 use super::storage::state_path;
+use super::transfer::Inbox;
 use super::transport::NetworkEvent;
+pub(super) use catch_up::CatchUps;
+pub(crate) use catch_up::Space;
 use checkpoints::Checkpoints;
 use snapshots::{Receiving, Sending};
 
@@ -53,6 +59,7 @@ pub(super) struct Files {
     pub(super) directory: Arc<dyn Directory>,
     /// The current state file.
     pub(super) state_id: u64,
+    pub(super) segment_bytes: u64,
 }
 
 /// Everything that can happen.
@@ -71,6 +78,19 @@ enum Event {
         result: Result<Zxid, StateError>,
     },
     CheckpointDue,
+    ArchiveSearched {
+        to: PeerId,
+        session: u64,
+        at_least: Zxid,
+        common: Option<Zxid>,
+    },
+    ArchiveRead {
+        read: ArchiveRead,
+        entries: Vec<Entry>,
+        /// From there to the end of the log.
+        segments: u64,
+    },
+    InboxCleared,
     SnapshotSent {
         to: PeerId,
         session: u64,
@@ -109,6 +129,11 @@ pub struct Driver {
     /// The leader that this server last asked to follow. Nobody else's snapshot is of use.
     asked: Option<PeerId>,
     receiving: Option<Receiving>,
+    inbox: Inbox,
+    /// A leader has offered its state, and this server is not in sync yet.
+    needs_state: bool,
+    /// With the generation of the log that it reads.
+    archive: Option<(u64, Arc<Mutex<Archive>>)>,
     /// Ends of background work; bounded by the work that there can be.
     reports: mpsc::UnboundedReceiver<Event>,
     reporter: mpsc::UnboundedSender<Event>,
@@ -136,6 +161,9 @@ impl Driver {
         Driver {
             quorum,
             disk,
+            inbox: Inbox::new(&files.path),
+            needs_state: false,
+            archive: None,
             files,
             applied,
             role: Role::Looking,
@@ -185,6 +213,7 @@ impl Driver {
     }
 
     async fn run_until_stopped(&mut self, state: &mut impl StateMachine) -> Result<(), StorageError> {
+        self.tend_archive();
         self.carry_out_outputs(state)?;
         loop {
             let event = self.next_event().await?;
@@ -240,7 +269,7 @@ impl Driver {
         let now = self.quorum.now();
         match event {
             // The outputs, or the loop's next round, are all that it is about.
-            Event::Stop | Event::Called => {}
+            Event::Stop | Event::Called | Event::InboxCleared => {}
             Event::Durable => self.handle_durable(state, now)?,
             Event::Deadline => self.quorum.inner.peer.borrow_mut().handle_tick(now),
             Event::Network(event) => {
@@ -253,6 +282,21 @@ impl Driver {
             Event::CheckpointDue => self.start_checkpoint(state, now),
             Event::CheckpointEnded { generation, result } => {
                 self.handle_checkpoint_ended(generation, result, state)?;
+            }
+            Event::ArchiveSearched { to, session, at_least, common } if self.end_sending(to, session) => {
+                match common {
+                    Some(common) => {
+                        tracing::info!(
+                            "Sending the log after {common} to metadata server {to}, from the disk."
+                        );
+                        self.quorum.inner.peer.borrow_mut().sync_from_archive(to, session, common);
+                    }
+                    None => self.send_snapshot(to, session, at_least, state)?,
+                }
+            }
+            Event::ArchiveSearched { .. } => {}
+            Event::ArchiveRead { read, entries, segments } => {
+                self.handle_archive_read(read, entries, segments)
             }
             Event::SnapshotSent { to, session, result } => {
                 self.handle_snapshot_sent(to, session, result, now)
@@ -276,6 +320,7 @@ impl Driver {
             self.install(snapshot, state)?;
         }
         self.quorum.inner.peer.borrow_mut().handle_durable(durable, now);
+        self.tend_archive();
         Ok(())
     }
 
@@ -298,10 +343,10 @@ impl Driver {
             NetworkEvent::Disconnected { peer } => {
                 self.quorum.inner.peer.borrow_mut().handle_peer_disconnected(peer, now);
             }
-            NetworkEvent::SnapshotOffered { from, id, zxid, receiver } => {
+            NetworkEvent::SnapshotOffered { from, id, zxid, receiver, offer } => {
                 let path = state_path(&self.files.path, id);
                 let directory = self.files.directory.clone();
-                self.receive_snapshot(from, Reception { id, zxid, receiver, path, directory }, state);
+                self.receive_snapshot(from, Reception { id, zxid, receiver, path, directory }, offer, state);
             }
         }
         Ok(())
@@ -335,6 +380,7 @@ impl Driver {
         while let Some(output) = self.poll_output() {
             self.carry_out(output, state)?;
         }
+        while self.read_archive() {}
         Ok(())
     }
 
@@ -350,7 +396,13 @@ impl Driver {
                 self.installing.push_back((token, snapshot));
                 self.disk.push(DiskOperation::SaveRecord { record: Box::new(record), token })
             }
-            Output::PurgeLog { upto } => self.disk.push(DiskOperation::Purge { upto }),
+            Output::PurgeLog { upto } => {
+                self.tend_archive();
+                self.disk.push(DiskOperation::Purge { upto })
+            }
+            Output::NeedSnapshot { to, session, at_least } if self.search_archive(to, session, at_least) => {
+                Ok(())
+            }
             Output::NeedSnapshot { to, session, at_least } => {
                 self.send_snapshot(to, session, at_least, state)
             }
@@ -386,6 +438,10 @@ impl Driver {
                 if role == Role::NotMember {
                     self.explain_exclusion();
                 }
+                self.quorum.inner.catch_ups.borrow_mut().clear();
+                if role != Role::Looking {
+                    self.clear_inbox();
+                }
                 self.role = role;
                 state.role_changed(role);
             }
@@ -394,11 +450,7 @@ impl Driver {
                 self.connect_to_members(&committed, pending.as_ref());
             }
             Output::StopSnapshot { to, session } => {
-                if self.sending.get(&to).is_some_and(|sending| sending.session == session)
-                    && let Some(sending) = self.sending.remove(&to)
-                {
-                    sending.task.abort();
-                }
+                self.end_sending(to, session);
             }
             // Only after a failure: the disk gets nothing more.
             Output::Append { .. }

@@ -1,12 +1,20 @@
 //! Sends the state to a follower that is too far behind for the log, and receives and installs a leader's.
 
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use protocol::transport::FrameSender;
+use protocol::version::ARCHIVE;
 use zab::{PeerId, Role, SnapshotDescriptor, Tick, Zxid};
 
+use super::catch_up::CatchUp;
 use super::{Driver, Event};
+use crate::disk_layer::{RowSource, StateFile};
 use crate::quorum::error::StorageError;
 use crate::quorum::snapshot::{self, Reception, SnapshotError};
-use crate::quorum::state_machine::StateMachine;
+use crate::quorum::state_machine::{SnapshotSource, StateError, StateMachine};
 use crate::quorum::storage::{random_bytes, remove_states, state_path};
+use crate::quorum::transfer::{self, Offer};
 
 pub(super) struct Sending {
     pub(super) session: u64,
@@ -18,6 +26,27 @@ pub(super) struct Receiving {
     pub(super) task: tokio::task::AbortHandle,
 }
 
+/// The last checkpoint, in the form that a follower takes.
+enum Source {
+    Transfer(Box<RowSource>, Offer),
+    Plain(Box<dyn SnapshotSource>),
+}
+
+impl Source {
+    fn of(file: &StateFile, bytes: u64) -> Result<Source, StateError> {
+        let source = file.source()?;
+        let rows = source.layer.rows()?;
+        Ok(Source::Transfer(Box::new(source), Offer { rows, bytes }))
+    }
+
+    fn zxid(&self) -> Zxid {
+        match self {
+            Source::Transfer(source, _) => source.zxid(),
+            Source::Plain(source) => source.zxid(),
+        }
+    }
+}
+
 impl Driver {
     pub(super) fn send_snapshot(
         &mut self,
@@ -26,11 +55,16 @@ impl Driver {
         at_least: Zxid,
         state: &mut impl StateMachine,
     ) -> Result<(), StorageError> {
-        let source = match state.snapshot_source() {
+        let connection = self.quorum.inner.network.connection(to);
+        let resumes = connection.as_ref().is_some_and(|link| link.version() >= ARCHIVE);
+        let source = match state.state_file().zip(self.quorum.inner.space.get()).filter(|_| resumes) {
+            Some((file, space)) => Source::of(&file, space.state),
+            None => state.snapshot_source().map(Source::Plain),
+        };
+        let source = match source {
             Err(error) if !state.is_damaged() => return Err(StorageError::State(error)),
             source => source.ok().filter(|source| source.zxid() >= at_least),
         };
-        let connection = self.quorum.inner.network.connection(to);
         let Some((source, connection)) = source.zip(connection) else {
             let now = self.quorum.now();
             self.quorum.inner.peer.borrow_mut().snapshot_failed(to, session, now);
@@ -43,14 +77,35 @@ impl Driver {
             "Sending a snapshot at {zxid} to metadata server {to}, which is too far behind for the log."
         );
         self.quorum.inner.peer.borrow_mut().snapshot_started(to, session, zxid);
-        let task = self.report_when_done(async move {
-            let result = snapshot::send(connection, id, source).await;
-            Event::SnapshotSent { to, session, result }
-        });
-        if let Some(before) = self.sending.insert(to, Sending { session, task }) {
+        let sending = match source {
+            Source::Plain(source) => snapshot::send(connection, id, source).boxed(),
+            Source::Transfer(source, offer) => {
+                let mut catch_ups = self.quorum.inner.catch_ups.borrow_mut();
+                let (attempts, progress) = match catch_ups.remove(&to) {
+                    Some(CatchUp::State { attempts, progress, .. }) => (attempts + 1, progress),
+                    _ => (1, Arc::default()),
+                };
+                catch_ups
+                    .insert(to, CatchUp::State { rows: offer.rows, attempts, progress: progress.clone() });
+                transfer::send(connection, id, *source, offer, progress).boxed()
+            }
+        };
+        let task =
+            self.report_when_done(sending.map(move |result| Event::SnapshotSent { to, session, result }));
+        self.note_sending(to, Sending { session, task });
+        Ok(())
+    }
+
+    pub(super) fn note_sending(&mut self, to: PeerId, sending: Sending) {
+        if let Some(before) = self.sending.insert(to, sending) {
             before.task.abort();
         }
-        Ok(())
+    }
+
+    /// Returns whether something was under way for that session.
+    pub(super) fn end_sending(&mut self, to: PeerId, session: u64) -> bool {
+        let is_it = self.sending.get(&to).is_some_and(|sending| sending.session == session);
+        is_it && self.sending.remove(&to).inspect(|sending| sending.task.abort()).is_some()
     }
 
     pub(super) fn handle_snapshot_sent(
@@ -60,10 +115,9 @@ impl Driver {
         result: Result<SnapshotDescriptor, SnapshotError>,
         now: Tick,
     ) {
-        if self.sending.get(&to).is_none_or(|sending| sending.session != session) {
+        if !self.end_sending(to, session) {
             return;
         }
-        self.sending.remove(&to);
         let mut peer = self.quorum.inner.peer.borrow_mut();
         match result {
             Ok(descriptor) => peer.snapshot_sent(to, session, descriptor, now),
@@ -80,6 +134,7 @@ impl Driver {
         &mut self,
         from: PeerId,
         reception: Reception,
+        offer: Option<Box<(Offer, FrameSender)>>,
         state: &mut impl StateMachine,
     ) {
         let id = reception.id;
@@ -94,21 +149,36 @@ impl Driver {
             before.task.abort();
         }
         self.remove_old_states();
-        let sink = match state.snapshot_sink(&reception.path) {
-            Ok(sink) => sink,
-            Err(error) => {
-                tracing::error!("Cannot receive a snapshot from metadata server {from}: {error}.");
-                return;
-            }
-        };
+        self.needs_state = true;
         tracing::info!("Receiving a snapshot at {} from metadata server {from}.", reception.zxid);
         let reporter = self.reporter.clone();
-        let task = self.report_when_done(async move {
-            let progress = || drop(reporter.send(Event::SnapshotProgress { from }));
-            let result = reception.run(sink, progress).await;
-            Event::SnapshotReceived { from, id, result }
-        });
+        let progress = move || drop(reporter.send(Event::SnapshotProgress { from }));
+        let receiving = match offer {
+            Some(offer) => {
+                let reserve = self.quorum.inner.space.get().map_or(0, |space| space.reserve);
+                self.inbox.clone().receive(reception, *offer, reserve, progress).boxed()
+            }
+            None => match state.snapshot_sink(&reception.path) {
+                Ok(sink) => reception.run(sink, progress).boxed(),
+                Err(error) => {
+                    return tracing::error!(
+                        "Cannot receive a snapshot from metadata server {from}: {error}."
+                    );
+                }
+            },
+        };
+        let task =
+            self.report_when_done(receiving.map(move |result| Event::SnapshotReceived { from, id, result }));
         self.receiving = Some(Receiving { id, task });
+    }
+
+    /// This server needs no state of another.
+    pub(super) fn clear_inbox(&mut self) {
+        self.needs_state = false;
+        if let Some(receiving) = &self.receiving {
+            receiving.task.abort();
+        }
+        self.report_when_done(self.inbox.clone().clear().map(|()| Event::InboxCleared));
     }
 
     pub(super) fn handle_snapshot_received(

@@ -1,5 +1,6 @@
 //! Tests of the parts that touch the disk and the network.
 
+mod archive;
 mod crash_disk;
 mod disk;
 mod log;

@@ -2,7 +2,7 @@
 
 use super::data;
 use super::protection::access_acl;
-use crate::state::{Counters, Dentry, Inode, StoreError, View, key, load};
+use crate::state::{Counters, Dentry, Inode, Patience, StoreError, View, key, load};
 use crate::tree::description::is_internal_xattr;
 use crate::tree::locks::is_broken;
 use protocol::inode_flags::FLAGS_XATTR;
@@ -293,10 +293,14 @@ pub(crate) fn entries(state: &dyn View, id: InodeId, cookie: u64, limit: u32) ->
     let limit = (limit as usize).clamp(1, READDIR_MAX);
     let from = key::order(id, cookie.saturating_add(1));
     let end = key::prefix_end(&key::prefix1(key::ORDER, id.0));
+    let patience = Patience::begin(state);
     let rows = state.scan(&from, &end, limit)?;
     let complete = rows.len() < limit;
     let mut entries = Vec::with_capacity(rows.len());
     for (row, name) in rows {
+        if !entries.is_empty() && patience.is_over(state) {
+            return Ok((entries, false));
+        }
         let name = EntryName::new(name.to_vec()).map_err(|_| Errno::EIO)?;
         let dentry: Dentry = load(state, &key::dentry(id, &name))?.ok_or(Errno::EIO)?;
         let cookie = key::number_at(&row, 9).ok_or(Errno::EIO)?;

@@ -2,8 +2,7 @@
 
 use super::Prep;
 use crate::state::key::Key;
-use crate::state::layers::Work;
-use crate::state::{Draft, Result, Writes};
+use crate::state::{Draft, Result, Work, Writes};
 use crate::tree::coordination::Noted;
 use crate::tree::znode::Events;
 use protocol::meta::{MetaError, Push};

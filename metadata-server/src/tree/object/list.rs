@@ -6,7 +6,7 @@
 use super::public::is_readable;
 use super::snapshots::Entrance;
 use super::{Tree, decode_entry, entry_key, entry_name};
-use crate::state::{Dentry, StoreError, key};
+use crate::state::{Dentry, Patience, StoreError, key};
 use crate::tree::snapshot::At;
 use protocol::object::key::{KEY_BYTES_MAX, UPLOADS_NAME, common_prefix, successor};
 use protocol::object::{List, Listed, PAGE_MAX, Page};
@@ -41,6 +41,7 @@ struct Walk<'a> {
     /// Nothing less is shown. It moves past each common prefix.
     from: Vec<u8>,
     rows: usize,
+    patience: Patience,
     found: Listing,
 }
 
@@ -55,7 +56,16 @@ pub(super) fn list(
         Listing { page: Page { entries: Vec::new(), next: None }, seen: Vec::new(), unsettled: Vec::new() };
     let entrance = Entrance::find(tree, bucket, &asked.prefix)?.filter(|_| !is_public);
     let snapshots = entrance.as_ref().map_or(Ok(Vec::new()), |entrance| entrance.snapshots(tree))?;
-    let mut walk = Walk { tree, snapshot: None, is_public, asked, from, rows: 0, found };
+    let mut walk = Walk {
+        tree,
+        snapshot: None,
+        is_public,
+        asked,
+        from,
+        rows: 0,
+        patience: Patience::begin(tree.0),
+        found,
+    };
     match entrance.filter(|_| !snapshots.is_empty()) {
         None => _ = walk.directory(bucket, b"")?,
         Some(Entrance { directory, base, .. }) => {
@@ -164,7 +174,8 @@ impl Walk<'_> {
         }
         let is_full = self.found.page.entries.len() >= (*limit).clamp(1, PAGE_MAX) as usize;
         // The next page must begin further on than this one.
-        if is_reached && (is_full || (self.rows > ROWS_MAX && key > self.asked.from)) {
+        let is_long = self.rows > ROWS_MAX || self.patience.is_over(self.tree.0);
+        if is_reached && (is_full || (is_long && key > self.asked.from)) {
             self.found.page.next = Some(key);
             return Ok(Break(()));
         }

@@ -119,4 +119,8 @@ impl View for At<'_> {
         rows.truncate(limit);
         Ok(rows)
     }
+
+    fn budgets_waited(&self) -> u64 {
+        self.coverage.state.budgets_waited()
+    }
 }

@@ -175,12 +175,15 @@ pub(super) fn entries(at: &At<'_>, directory: InodeId, after: u64) -> Result<Pag
     read::directory(at, directory)?;
     let end = key::prefix_end(&key::prefix1(key::ORDER, directory.0));
     let (rows, next) = at.page((&key::order(directory, after), true), &end, ENTRIES_MAX)?;
-    let mut items = Vec::with_capacity(rows.len());
+    let (mut items, patience) = (Vec::with_capacity(rows.len()), crate::state::Patience::begin(at));
     for (row, name) in rows {
         let name = EntryName::new(name.to_vec()).map_err(|_| Errno::EIO)?;
         let entry: Dentry = load(at, &key::dentry(directory, &name))?.ok_or(Errno::EIO)?;
         let cookie = key::number_at(&row, 9).ok_or(Errno::EIO)?;
         items.push(DirEntry { name, cookie, attr: read::inode(at, entry.inode)?.attr });
+        if patience.is_over(at) {
+            return Ok(Page::new(items, Some(cookie)));
+        }
     }
     Ok(Page::new(items, next.and_then(|row| key::number_at(&row, 9))))
 }

@@ -1,7 +1,7 @@
 //! `pg_num` follows the number of data servers.
 
 use super::*;
-use protocol::meta::{BalanceOrder, FullRatios};
+use protocol::meta::{BalanceOrder, DataServerReport, FullRatios, PgReport};
 
 fn grown(version: u16, servers: u32) -> Farm {
     let mut farm = Farm::new(version);
@@ -39,6 +39,26 @@ fn an_older_cluster_is_told_the_command_until_an_administrator_chooses() {
     farm.configure("pg_autoscale", "on").expect("it is set");
     farm.pass(6000, &[]);
     assert_eq!(farm.map().pgs.len(), 128);
+}
+
+#[test]
+fn a_pool_is_split_by_size_while_the_servers_have_room() {
+    let mut farm = Farm::new(version::NEWEST);
+    let mut groups_for = |objects: u64, bytes: u64| {
+        for _ in 0..12 {
+            let count = farm.map().pgs.len() as u64;
+            let each = PgReport { objects: objects / count, bytes: bytes / count, ..PgReport::default() };
+            let groups = farm.map().pgs.keys().map(|pg| (*pg, each)).collect();
+            let report = DataServerReport { capacity: 1 << 60, groups, ..DataServerReport::default() };
+            for connection in farm.servers.clone().into_values() {
+                farm.rig.answer(connection, MetaRequest::DataHeartbeat(report.clone())).expect("it is heard");
+            }
+            farm.pass(1500, &[]);
+        }
+        farm.map().pgs.len()
+    };
+    assert_eq!([groups_for(2_000_000, 1 << 40), groups_for(2_200_000, 1 << 40)], [32, 64]);
+    assert_eq!([groups_for(2_200_000, 9 << 40), groups_for(1 << 40, 9 << 40)], [128, 256]);
 }
 
 #[test]

@@ -38,11 +38,11 @@ fn nothing_new_is_written_until_every_server_is_ready() {
     for _ in 0..2 {
         assert_eq!(
             (farm.versions(monitor::Request::FinishUpgrade).cluster, format(&farm)),
-            (NEWEST, Some(12))
+            (NEWEST, Some(13))
         );
     }
     farm.configure("pg_autoscale", "on").expect("the cluster has it now");
-    assert_eq!(format(&farm), Some(12));
+    assert_eq!(format(&farm), Some(13));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use super::recall::{
 };
 use super::scarcity::spare_space;
 use crate::replica::{ClientId, Next, Pace, confirm, settle};
-use crate::state::{Dentry, Inode, StoreError, View, key, load};
+use crate::state::{Dentry, Inode, Patience, StoreError, View, key, load};
 use crate::tree::files::{self, ReadError, flags, read};
 use crate::tree::guard::{self, Basis};
 use crate::tree::leases::prep::writers;
@@ -305,9 +305,9 @@ fn read_page(
     let directory = read::directory(&cx.replica.machine.committed(), parent)?;
     let (entries, end) = read::entries(&cx.replica.machine.committed(), parent, cookie, limit)?;
     fetched.directory = Some(leased_item(cx, to, &directory, Parts::BODY, None)?);
-    let mut bytes = 0;
+    let (mut bytes, patience) = (0, Patience::begin(&cx.replica.machine.committed()));
     for (name, cookie, inode) in entries {
-        if bytes >= PAGE_BYTES_MAX {
+        if bytes >= PAGE_BYTES_MAX || patience.is_over(&cx.replica.machine.committed()) {
             return Ok(());
         }
         let mut item = leased_entry(cx, to, (parent, name, cookie), &inode, None)?;
