@@ -2,11 +2,11 @@
 //! is in memory and sends heartbeats, and the disk has several things to do at once.
 
 use super::Driver;
-use crate::pg::{Footprint, Part};
+use crate::pg::{Footprint, Part, Upcoming};
 use crate::store::{ColdBlocks, ObjectKey};
-use protocol::PgId;
 use protocol::data::IO_MAX;
-use protocol::replication::{GroupObject, PeerMessage};
+use protocol::replication::{Cursor, GroupObject, PeerMessage, StreamBody};
+use protocol::{InodeId, PgId};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -44,6 +44,14 @@ impl Driver {
     }
 
     pub(super) async fn warm_up_for(&self, pg: PgId, message: &PeerMessage) {
+        if let PeerMessage::Stream { body: StreamBody::Scrub { after, .. }, .. } = message {
+            let first = if let Cursor::At(object) = after {
+                *object
+            } else {
+                GroupObject { inode: InodeId(0), chunk: 0 }
+            };
+            self.warm_index(key_of(pg, first), Upcoming::OBJECTS_MAX + 1).await;
+        }
         let footprints = self.groups.borrow().get(&pg).map(|replica| replica.footprints(message));
         futures_util::future::join_all(
             footprints.into_iter().flatten().map(|one| self.warm_up(pg, Some(one))),

@@ -470,6 +470,8 @@ impl Driver {
     fn wait_for_room(self: &Rc<Self>, pg: PgId) {
         let (driver, room) = (self.clone(), self.store.room());
         spawn_local(async move {
+            // A split asks again after each of its steps.
+            tokio::task::yield_now().await;
             match room.await {
                 Ok(()) => drop(driver.step(pg, |replica, cx| replica.handle_room(cx))),
                 Err(error) => driver.fail(&error.to_string()),

@@ -3,9 +3,9 @@
 use super::Driver;
 use super::recovery::PIECE_BYTES;
 use crate::pg::{Replica, Upcoming};
-use crate::store::{BLOCK_BYTES, ObjectKey, Store, StoreError};
-use protocol::PgId;
-use protocol::replication::Cursor;
+use crate::store::{BLOCK_BYTES, ObjectInfo, ObjectKey, Store, StoreError};
+use protocol::replication::{Cursor, GroupObject};
+use protocol::{InodeId, PgId};
 
 impl Driver {
     /// Returns whether the group has anything to read.
@@ -36,7 +36,13 @@ fn read(store: &Store, pg: PgId, upcoming: &Upcoming) -> Result<(), StoreError> 
             if let Cursor::At(object) = upcoming.after { Some((object.inode.0, object.chunk)) } else { None };
         let (inode, chunk) = after.unwrap_or_default();
         store.warm_index(ObjectKey { pg, inode, chunk }, Upcoming::OBJECTS_MAX + 1);
-        keys.extend(store.list(pg, after, Upcoming::OBJECTS_MAX)?.into_iter().map(|(key, _)| key));
+        let differs = |(key, info): &(ObjectKey, ObjectInfo)| {
+            let object = GroupObject { inode: InodeId(key.inode), chunk: key.chunk };
+            upcoming.held.as_ref().is_some_and(|held| held.get(&object) != Some(&info.version))
+        };
+        keys.extend(
+            store.list(pg, after, Upcoming::OBJECTS_MAX)?.into_iter().filter(differs).map(|(key, _)| key),
+        );
     }
     for key in keys.into_iter().filter(|_| upcoming.needs_blocks) {
         let size = store.info(key)?.map_or(0, |info| info.size);

@@ -9,6 +9,7 @@ use protocol::replication::{
 };
 use protocol::{DataServerId, InodeId, mutant};
 
+use super::comparison;
 use super::copy::{OpBytes, Reached, Tail, split_tail};
 use super::group::Group;
 use super::log::LogOutline;
@@ -222,6 +223,15 @@ impl MemberRole {
                 }
                 self.needs.clear();
                 Ok(g.copy.start_fill(cx, floor, log, &table, fill, pg_num)?)
+            }
+            StreamBody::Push(ref push @ Push { object, .. })
+                if let Some(after) = comparison::kept_after(push) =>
+            {
+                let mut ops = Vec::new();
+                g.copy.clear_between(cx, after, Some(object), &mut ops)?;
+                self.change_fill(g, cx, ops, |fill| fill.cursor = Cursor::At(object))?;
+                self.needs.retain(|other| Cursor::At(*other) <= after || *other >= object);
+                Ok(())
             }
             StreamBody::Push(push) => self.take_push(g, cx, push, payload),
             StreamBody::FillInode { inode, chunks } => {
@@ -458,14 +468,19 @@ impl MemberRole {
         range: (Cursor, Cursor),
         deep: bool,
     ) -> Result<(), Problem> {
-        let (objects, upto) = summaries(&g.copy, cx, range, SCRUB_LIST_MAX, false)?;
-        self.reading = deep.then(|| {
-            let verify = Verify::new(range.0, upto);
-            Reading { id, verify, damaged: BTreeSet::new() }
-        });
+        let (objects, upto) = if id & comparison::MARK != 0 {
+            // As many objects as the log drops entries at once, so that a simulation's small limits make several listings.
+            comparison::listing(&g.copy, cx, range.0, g.settings.log_trim)?
+        } else {
+            let (objects, upto) = summaries(&g.copy, cx, range, SCRUB_LIST_MAX, false)?;
+            self.reading = deep.then(|| {
+                let verify = Verify::new(range.0, upto);
+                Reading { id, verify, damaged: BTreeSet::new() }
+            });
+            (objects.into_iter().collect(), upto)
+        };
         if let Some(link) = &self.link {
             let (to, version, number) = (link.primary, g.version(), link.number);
-            let objects = objects.into_iter().collect();
             g.send(to, PeerMessage::Scrubbed { version, link: number, id, upto, objects }, Bytes::new());
         }
         Ok(())

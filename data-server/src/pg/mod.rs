@@ -30,6 +30,7 @@
 
 mod absence;
 pub(crate) mod cold;
+mod comparison;
 mod copy;
 mod fences;
 mod footprint;
@@ -38,6 +39,7 @@ mod holdings;
 mod log;
 mod lost;
 mod member;
+mod pause;
 mod piece;
 mod primary;
 mod read;
@@ -93,10 +95,13 @@ pub struct Replica {
     absence: absence::Absence,
     /// What came while the store was busy, in order.
     inbox: VecDeque<(DataServerId, PeerMessage, Bytes)>,
+    pause: pause::Pause,
     /// The pool was removed: nobody needs what lies here.
     orphaned: bool,
     /// Since when others hold the group, and this server is no member.
     stray_since: Option<Tick>,
+    /// A configuration has named this server since the copy was loaded.
+    has_been_member: bool,
     removed: bool,
 }
 
@@ -153,8 +158,10 @@ impl Replica {
             role: Role::Outside,
             absence: absence::Absence::default(),
             inbox: VecDeque::new(),
+            pause: pause::Pause::default(),
             orphaned: false,
             stray_since: None,
+            has_been_member: false,
             removed: false,
         }
     }
@@ -173,10 +180,12 @@ impl Replica {
     /// The cluster's [protocol version](protocol::version); without this call it is the oldest.
     pub fn set_cluster_version(&mut self, version: u16) {
         self.group.copies_lost_blocks = version >= protocol::version::LOST_BLOCKS;
+        self.group.copy.splits_in_steps = version >= protocol::version::SPLIT_STEPS;
     }
 
     /// The next thing to be done outside.
     pub fn poll_output(&mut self) -> Option<Output> {
+        self.is_paused();
         if let Some(Newborn { pg, ticket }) = self.group.copy.newborn.take() {
             return Some(Output::Born { pg, ticket });
         }
@@ -273,7 +282,9 @@ impl Replica {
 
     /// Whether it holds the objects that are its own under this number of groups: no split is under way or done since.
     pub fn holds_under(&self, pg_num: u32) -> bool {
-        self.group.copy.pg_num == pg_num && self.group.config().pg_num == pg_num
+        self.group.copy.pg_num == pg_num
+            && self.group.config().pg_num == pg_num
+            && !self.group.copy.is_moving()
     }
 
     /// Whether this server is primary and serves.
@@ -291,6 +302,10 @@ impl Replica {
 
     /// The map changed, or was received for the first time.
     pub fn handle_view(&mut self, cx: &mut Context<'_>, view: GroupView) {
+        if self.is_paused() {
+            self.pause.view = Some(view);
+            return;
+        }
         let config = view.config.clone();
         self.absence.note_map(&self.group, config.version, self.committed());
         let known = std::mem::replace(&mut self.group.view, view);
@@ -308,6 +323,10 @@ impl Replica {
 
     /// The group's pool was removed: whoever waits is told, and what lies here goes.
     pub fn handle_pool_removed(&mut self, cx: &mut Context<'_>) {
+        if self.is_paused() {
+            self.pause.is_pool_removed = true;
+            return;
+        }
         if let Role::Primary(mut primary) = std::mem::replace(&mut self.role, Role::Outside) {
             primary.resign(&mut self.group);
         }
@@ -336,6 +355,9 @@ impl Replica {
         payload: Bytes,
         mask: Option<WriteMask>,
     ) {
+        if self.is_paused() {
+            return self.group.refuse_as_not_primary(token);
+        }
         match &mut self.role {
             Role::Primary(primary) => {
                 let request = Request {
@@ -363,7 +385,7 @@ impl Replica {
 
     /// Whether messages are taken at once, and do not wait for the store.
     pub fn takes_messages(&self) -> bool {
-        !self.group.stalled && self.inbox.is_empty()
+        !self.group.stalled && self.inbox.is_empty() && !self.group.copy.is_moving()
     }
 
     /// Bytes that wait for the store.
@@ -390,6 +412,10 @@ impl Replica {
 
     /// The connection to a server was lost, or is there again.
     pub fn handle_link(&mut self, cx: &mut Context<'_>, server: DataServerId, up: bool) {
+        if self.is_paused() {
+            self.pause.links.insert(server, up);
+            return;
+        }
         if up {
             self.group.disconnected.remove(&server);
         } else if self.group.config().member(server).is_some() {
@@ -403,6 +429,9 @@ impl Replica {
     /// The store came further: everything up to these tickets is written and durable.
     pub fn handle_progress(&mut self, cx: &mut Context<'_>, written: u64, durable: u64) {
         self.group.copy.advance(written, durable);
+        if self.is_paused() {
+            return;
+        }
         match &mut self.role {
             Role::Primary(primary) => {
                 primary.continue_takeover(&mut self.group, cx);
@@ -416,21 +445,31 @@ impl Replica {
     /// The store has room again.
     pub fn handle_room(&mut self, cx: &mut Context<'_>) {
         self.group.stalled = false;
+        if !self.end_pause(cx) {
+            return;
+        }
         while let Some((from, message, payload)) = self.inbox.pop_front() {
             self.take_message(cx, from, message, payload);
-            if self.group.stalled {
+            if self.is_paused() || self.group.stalled {
                 return;
             }
         }
-        if let Role::Primary(primary) = &mut self.role {
-            primary.continue_takeover(&mut self.group, cx);
-            primary.advance(&mut self.group, cx);
+        match &mut self.role {
+            Role::Primary(primary) => {
+                primary.continue_takeover(&mut self.group, cx);
+                primary.advance(&mut self.group, cx);
+            }
+            Role::Member(member) => member.report(&mut self.group, cx),
+            Role::Outside => {}
         }
         self.remove_if_stray(cx);
     }
 
     /// Time passed; at least every 250 ms.
     pub fn handle_tick(&mut self, cx: &mut Context<'_>) {
+        if self.is_paused() {
+            return;
+        }
         self.tick_cold(cx);
         match &mut self.role {
             Role::Primary(primary) => primary.handle_tick(&mut self.group, cx),
@@ -443,6 +482,9 @@ impl Replica {
 
     /// May send this many bytes to members that are being filled.
     pub fn handle_credit(&mut self, cx: &mut Context<'_>, bytes: i64) {
+        if self.is_paused() {
+            return;
+        }
         if let Role::Primary(primary) = &mut self.role {
             primary.grant(bytes);
             primary.pump_fills(&mut self.group, cx);
@@ -467,6 +509,9 @@ impl Replica {
 
     /// Begins a scrub of the group, if this server is its primary. True if it is.
     pub fn handle_scrub_start(&mut self, cx: &mut Context<'_>, deep: bool) -> bool {
+        if self.is_paused() {
+            return false;
+        }
         let Role::Primary(primary) = &mut self.role else { return false };
         primary.start_scrub(&mut self.group, deep);
         primary.pump_scrub(&mut self.group, cx);
@@ -475,6 +520,9 @@ impl Replica {
 
     /// May compare and read so many bytes more.
     pub fn handle_scrub_credit(&mut self, cx: &mut Context<'_>, bytes: i64) {
+        if self.is_paused() {
+            return;
+        }
         match &mut self.role {
             Role::Primary(primary) => {
                 primary.grant_scrub(bytes);
@@ -633,12 +681,14 @@ impl Replica {
         let stray = config.member(self.group.me.server).is_none() && held_elsewhere && is_known;
         let stray = stray || (!self.is_active() && held_elsewhere && mutant!("members-give-their-copy-up"));
         self.stray_since = self.stray_since.or(Some(cx.now)).filter(|_| stray);
-        // A learner that has started again is no member for a moment, and goes on with what it has if it is called back.
+        self.has_been_member |= config.member(self.group.me.server).is_some();
+        // A server that has started again is no member for a moment, and goes on with what it has if it is called back.
+        let may_be_called =
+            self.group.copy.fill.is_some() || self.group.copy.exists() && !self.has_been_member;
         let is_recent =
             self.stray_since.is_some_and(|since| cx.now.since(since) < self.group.settings.grace_ms);
-        let stray =
-            stray && !(is_recent && self.group.copy.fill.is_some() && !mutant!("partial-copy-goes-at-once"));
-        if self.removed || self.group.stalled || !(stray || self.orphaned) {
+        let stray = stray && !(is_recent && may_be_called && !mutant!("partial-copy-goes-at-once"));
+        if self.removed || self.is_paused() || self.group.stalled || !(stray || self.orphaned) {
             return;
         }
         if self.group.copy.exists()

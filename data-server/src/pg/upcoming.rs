@@ -2,6 +2,7 @@
 
 use super::{Replica, Role};
 use protocol::replication::{Cursor, GroupObject};
+use std::collections::BTreeMap;
 
 pub(crate) struct Upcoming {
     /// These come first, from `offset` in the first one.
@@ -11,6 +12,8 @@ pub(crate) struct Upcoming {
     pub(crate) after: Cursor,
     /// Otherwise only the index is read.
     pub(crate) needs_blocks: bool,
+    /// The versions of those later objects which are not read if they still have them. `None`: none of them is read.
+    pub(crate) held: Option<BTreeMap<GroupObject, u64>>,
 }
 
 impl Upcoming {
@@ -18,7 +21,7 @@ impl Upcoming {
     pub(crate) const OBJECTS_MAX: usize = 256;
 
     pub(super) fn after(after: Cursor, needs_blocks: bool) -> Self {
-        Self { objects: Vec::new(), offset: 0, after, needs_blocks }
+        Self { objects: Vec::new(), offset: 0, after, needs_blocks, held: Some(BTreeMap::new()) }
     }
 }
 

@@ -55,6 +55,7 @@ impl Verify {
                 offset,
                 after: Cursor::At(object),
                 needs_blocks: true,
+                held: Some(BTreeMap::new()),
             },
             None => super::Upcoming::after(self.cursor, true),
         }
@@ -104,7 +105,12 @@ impl Verify {
     }
 }
 
-fn next(copy: &LocalCopy, cx: &mut Context<'_>, cursor: Cursor) -> Result<Option<GroupObject>, StoreError> {
+/// The first object after the cursor.
+pub(super) fn next(
+    copy: &LocalCopy,
+    cx: &mut Context<'_>,
+    cursor: Cursor,
+) -> Result<Option<GroupObject>, StoreError> {
     let after = match cursor {
         Cursor::Start => None,
         Cursor::At(object) => Some((object.inode.0, object.chunk)),

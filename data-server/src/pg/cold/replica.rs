@@ -44,6 +44,9 @@ impl Replica {
     }
 
     fn as_primary<T>(&mut self, cx: &mut Context<'_>, act: impl FnOnce(&mut Turn<'_, '_>) -> T) -> Option<T> {
+        if self.is_paused() {
+            return None;
+        }
         let Role::Primary(primary) = &mut self.role else { return None };
         Some(act(&mut Turn { p: primary, g: &mut self.group, cx }))
     }

@@ -14,27 +14,30 @@
 //! g PG s            ScrubRecord
 //! g PG n            ExtentRecord
 //! g PG a            Ages
+//! g PG m            Moving, until the objects of a split have left
 //! ```
 
 mod cold;
 mod fill;
 mod losses;
+mod split;
 mod tail;
 
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use protocol::replication::{Fill, GroupObject, LogEntry, LogOp, Position, ScrubRecord, TableImage, Unit};
-use protocol::{InodeId, PgId, mutant, split};
+use protocol::{PgId, mutant};
 use serde::{Deserialize, Serialize};
 
 use super::cold::{Ages, RECORDS};
 use super::log::OpLog;
 use super::table::Table;
+use super::truncation;
 use super::types::{Context, PgStore};
-use super::{truncation, versions};
 use crate::store::{LostBlock, ObjectInfo, ObjectKey, Op, StoreError, Submitted, Ticket, Transaction};
 use losses::Losses;
+use split::Moving;
 pub(super) use tail::{Tail, split_tail};
 
 /// Objects or records listed at once.
@@ -123,6 +126,9 @@ pub(super) struct LocalCopy {
     pub(super) ages: Ages,
     /// To be told outside.
     pub(super) newborn: Option<Newborn>,
+    /// No older release will open the store.
+    pub(super) splits_in_steps: bool,
+    moving: Option<Moving>,
     reached: Reached,
     /// Not yet written, oldest first.
     marks: VecDeque<Mark>,
@@ -155,6 +161,8 @@ impl LocalCopy {
             has_stripes: false,
             ages: Ages::default(),
             newborn: None,
+            splits_in_steps: false,
+            moving: None,
             reached: Reached::default(),
             marks: VecDeque::new(),
             syncs: VecDeque::new(),
@@ -166,6 +174,7 @@ impl LocalCopy {
         if exists {
             copy.load_records(store)?;
             copy.load_cold(store)?;
+            copy.moving = Moving::load(pg, store)?;
         }
         // What the store holds when it is opened is written; whether it is durable, the store knows.
         copy.reached.written = copy.log.head().sequence;
@@ -334,6 +343,9 @@ impl LocalCopy {
         Transaction { mut ops, use_reserve }: Transaction,
         lost: &[LostBlock],
     ) -> Result<Submitted, StoreError> {
+        if self.is_moving() {
+            return Err(StoreError::Busy);
+        }
         if !self.exists {
             ops.insert(0, keep_presence(self.pg));
             ops.insert(0, keep_extent(self.pg, self.pg_num, self.split_at));
@@ -358,8 +370,14 @@ impl LocalCopy {
         let mut split = None;
         for (entry, bytes) in &entries {
             if let LogOp::Split { pg_num } = entry.op {
-                let child = self.split_ops(cx, entry.position, pg_num, how.fill.as_ref(), &mut ops)?;
-                split = Some((pg_num, entry.position, child));
+                let all = self.split_ops(cx, entry.position, pg_num, how.fill.as_ref(), &mut ops)?;
+                let left = all.map(|all| self.first_moves(cx, all, &mut ops)).transpose()?.flatten();
+                split = Some((
+                    pg_num,
+                    entry.position,
+                    all.filter(|all| all.begins_child).map(Moving::child),
+                    left,
+                ));
             }
             if let Some(bytes) = bytes {
                 self.entry_ops(cx, entry, bytes, how.skip, &mut ops)?;
@@ -378,8 +396,8 @@ impl LocalCopy {
         if how.fill.is_some() {
             self.fill = how.fill.clone();
         }
-        if let Some((pg_num, position, child)) = split {
-            (self.pg_num, self.split_at) = (pg_num, position);
+        if let Some((pg_num, position, child, left)) = split {
+            (self.pg_num, self.split_at, self.moving) = (pg_num, position, left);
             self.newborn = child.map(|pg| Newborn { pg, ticket: submitted.ticket });
         }
         let sequence = self.head().sequence;
@@ -467,56 +485,6 @@ impl LocalCopy {
             LogOp::Split { .. } => {}
         }
         Ok(())
-    }
-
-    /// The objects that the group does not hold under `pg_num` move to the child, which begins with this group's table
-    /// and fill marker and an empty log. What the store holds of the child from a split that was undone gives way; what
-    /// is newer than this split stays. Returns the child if it begins here.
-    fn split_ops(
-        &self,
-        cx: &mut Context<'_>,
-        position: Position,
-        pg_num: u32,
-        fill: Option<&Fill>,
-        ops: &mut Vec<Op>,
-    ) -> Result<Option<PgId>, StoreError> {
-        ops.push(keep_extent(self.pg, pg_num, position));
-        let Some(seed) = split::child(self.pg.seed, self.pg_num, pg_num) else { return Ok(None) };
-        let child = PgId { pool: self.pg.pool, seed };
-        let moves = |object: GroupObject| versions::group_of(child.pool, object, pg_num) == child;
-        let known = LocalCopy::load(child, cx.store)?;
-        let begins = !known.exists || known.head() < position;
-        if begins {
-            ops.push(Op::DeleteRange { pg: child.to_u64(), from: (0, 0), to: None });
-            ops.push(Op::DeleteMetaRange { from: group_key(child, b'a'), to: group_key(child, b'z') });
-            ops.push(keep_presence(child));
-            ops.push(keep_extent(child, pg_num, Position::default()));
-            ops.push(Op::PutMeta { key: table_key(child), value: encode(&self.table.image(position)) });
-            let scrub = ScrubRecord { run: None, found: 0, repaired: 0, undecided: 0, ..self.scrub };
-            ops.push(Op::PutMeta { key: scrub_key(child), value: encode(&scrub) });
-            ops.extend(self.lost.records_of_child(child, moves));
-            if let Some(fill) = fill.or(self.fill.as_ref()) {
-                let concerns = |unit: &Unit| match unit {
-                    Unit::Object(object) => moves(*object),
-                    Unit::Inode(_) | Unit::Group => true,
-                };
-                let missing = fill.missing.iter().copied().filter(concerns).collect();
-                let fill = Fill { missing, ..fill.clone() };
-                ops.push(Op::PutMeta { key: fill_key(child), value: encode(&fill) });
-            }
-        }
-        let mut after = None;
-        loop {
-            let batch = cx.store.list(self.pg.to_u64(), after, LIST_BATCH)?;
-            let Some((last, _)) = batch.last() else { break };
-            after = Some((last.inode, last.chunk));
-            for (key, _) in batch {
-                if moves(GroupObject { inode: InodeId(key.inode), chunk: key.chunk }) {
-                    ops.push(if begins { Op::Move { key, pg: child.to_u64() } } else { Op::Delete { key } });
-                }
-            }
-        }
-        Ok(begins.then_some(child))
     }
 
     /// The first `limit` objects of an inode from a chunk on.

@@ -1,4 +1,4 @@
-//! Filling members: object after object, with a bound on what is on its way, after the foreground.
+//! Filling members: object after object where they [differ](crate::pg::comparison), with a bound on what is on its way, after the foreground.
 
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
@@ -12,9 +12,10 @@ use super::lost::Unrepaired;
 use super::peer::{CurrentObject, FillProgress, Peer, Stage};
 use super::rollback::Doubt;
 use super::{Phase, Primary};
+use crate::pg::comparison::Comparison;
 use crate::pg::group::Group;
 use crate::pg::types::{Context, Output};
-use crate::pg::{Upcoming, lost, piece};
+use crate::pg::{Upcoming, lost, piece, verify};
 use crate::store::{BLOCK_BYTES, LostBlock, ObjectKey, StoreError};
 
 /// Pieces are as long as the credit, in these units: with little of it no client waits behind a long one.
@@ -25,6 +26,8 @@ const BLOCK: u32 = BLOCK_BYTES as u32;
 enum Step {
     /// Bytes were sent.
     Sent(usize),
+    /// The member has to say first what it has.
+    Unlisted,
     /// Bytes were sent, and blocks among them as lost.
     Lost(usize),
     /// An object that had lost blocks has none any more.
@@ -77,6 +80,11 @@ impl Primary {
                     Ok(Step::Sent(bytes) | Step::Lost(bytes)) => self.credit -= bytes.max(BLOCK_BYTES) as i64,
                     Ok(Step::Healed(object)) => healed.push(object),
                     Ok(Step::Complete) => complete(g, peer),
+                    Ok(Step::Unlisted) => {
+                        // The answer waits for the next credit, which comes when its objects are read ahead.
+                        self.credit = self.credit.min(0);
+                        break;
+                    }
                     Ok(Step::Unreadable) => break,
                     Ok(Step::Doubtful(object, doubt)) => {
                         self.await_rollback(g, object, doubt);
@@ -121,6 +129,7 @@ impl Primary {
                 offset: fill.current.map_or(0, |current| current.offset),
                 after: passing.map_or(fill.cursor, |current| Cursor::At(current.object)),
                 needs_blocks: true,
+                held: fill.comparison.versions(),
             }
         };
         self.peers.values().filter_map(|peer| peer.fill.as_ref().map(upcoming)).collect()
@@ -174,7 +183,12 @@ fn step(
 ) -> Result<Step, StoreError> {
     let Some(fill) = &mut peer.fill else { return Ok(Step::Complete) };
     if fill.current.is_none() {
-        match fill.next_missing() {
+        let missing = fill.next_missing();
+        if missing.is_some() {
+            // This may change what the member has after the cursor.
+            fill.comparison = Comparison::Unknown;
+        }
+        match missing {
             Some(Unit::Object(object)) => {
                 fill.current = Some(CurrentObject { object, offset: 0, advances_cursor: false });
             }
@@ -183,7 +197,21 @@ fn step(
                 return Ok(Step::Sent(0));
             }
             Some(Unit::Inode(inode)) => return send_inode(g, cx, peer, inode),
-            None => match next_behind_cursor(g, cx, fill.cursor)? {
+            None => match verify::next(&g.copy, cx, fill.cursor)? {
+                Some(object) if !fill.comparison.covers(object) => {
+                    if !fill.comparison.is_recent(cx.now, g.settings.retry_ms) {
+                        let after = fill.comparison.next_start(fill.cursor, object);
+                        peer.ask_for_listing(g, cx.now, after);
+                    }
+                    return Ok(Step::Unlisted);
+                }
+                Some(object)
+                    if let Some(run) = fill.comparison.equal_run(&g.copy, cx, fill.cursor, object)? =>
+                {
+                    (fill.cursor, fill.pushed) = (Cursor::At(run.push.object), fill.pushed + run.count);
+                    peer.stream(g, StreamBody::Push(run.push), Bytes::new());
+                    return Ok(Step::Sent(run.count as usize * BLOCK_BYTES));
+                }
                 Some(object) => {
                     fill.current = Some(CurrentObject { object, offset: 0, advances_cursor: true });
                 }
@@ -205,20 +233,6 @@ fn step(
         fill.put_back();
     }
     sent
-}
-
-fn next_behind_cursor(
-    g: &Group,
-    cx: &mut Context<'_>,
-    cursor: Cursor,
-) -> Result<Option<GroupObject>, StoreError> {
-    let after = match cursor {
-        Cursor::Start => None,
-        Cursor::At(object) => Some((object.inode.0, object.chunk)),
-        Cursor::End => return Ok(None),
-    };
-    let next = cx.store.list(g.copy.pg.to_u64(), after, 1)?;
-    Ok(next.first().map(|(key, _)| GroupObject { inode: InodeId(key.inode), chunk: key.chunk }))
 }
 
 /// The inode's objects that exist here become missing one by one, and the member's others go.

@@ -41,6 +41,7 @@ use protocol::meta::PgReport;
 use protocol::replication::PeerMessage;
 use protocol::{DataServerId, mutant};
 
+use super::comparison;
 use super::group::Group;
 use super::types::{Context, Output, RequestToken, Tick};
 use super::versions::Versioning;
@@ -274,6 +275,11 @@ impl Primary {
                 }
             }
             PeerMessage::NeedObject { object, .. } => self.handle_need(from, object),
+            PeerMessage::Scrubbed { id, upto, objects, .. } if id & comparison::MARK != 0 => {
+                if let Some(fill) = &mut peer.fill {
+                    fill.comparison.take_answer(id, upto, objects);
+                }
+            }
             PeerMessage::Scrubbed { id, upto, objects, .. } => self.handle_scrubbed(from, id, upto, objects),
             PeerMessage::Verified { id, damaged, .. } => self.handle_verified(from, id, damaged),
             PeerMessage::Refused { .. }

@@ -9,6 +9,7 @@ use protocol::replication::{Cursor, Fill, GroupObject, PeerMessage, Position, Ro
 
 use super::confirm::Confirmation;
 use super::lost::Unrepaired;
+use crate::pg::comparison::{self, Comparison};
 use crate::pg::group::Group;
 use crate::pg::types::Tick;
 
@@ -68,8 +69,9 @@ pub(super) struct FillProgress {
     pub(super) sought: Option<(GroupObject, u32)>,
     /// The object whose repair it has begun last.
     pub(super) repairing: Option<GroupObject>,
-    /// Objects pushed, for the estimate of what remains.
+    /// Objects pushed or found equal, for the estimate of what remains.
     pub(super) pushed: u64,
+    pub(super) comparison: Comparison,
 }
 
 /// The object that is being pushed; its first piece was sent.
@@ -90,6 +92,7 @@ impl FillProgress {
             sought: None,
             repairing: None,
             pushed: 0,
+            comparison: Comparison::Unknown,
         }
     }
 
@@ -290,8 +293,19 @@ impl Peer {
         index
     }
 
-    /// The unacknowledged bytes up to the last piece of a fill.
+    /// Asks what it has after this place.
+    pub(super) fn ask_for_listing(&mut self, group: &mut Group, now: Tick, after: Cursor) {
+        let (Some(fill), id) = (&mut self.fill, comparison::MARK | self.sent) else { return };
+        fill.comparison = Comparison::Asked { id, at: now, after };
+        let body = StreamBody::Scrub { id, after, upto: Cursor::End, deep: false };
+        self.stream(group, body, Bytes::new());
+    }
+
+    /// The unacknowledged bytes up to the last piece of a fill. A listing that is awaited counts as any number.
     pub(super) fn fill_bytes_in_flight(&self) -> usize {
+        if self.fill.as_ref().is_some_and(|fill| fill.comparison.is_awaited()) {
+            return usize::MAX;
+        }
         self.in_flight.iter().take_while(|(index, _)| *index <= self.fill_sent).map(|(_, bytes)| bytes).sum()
     }
 

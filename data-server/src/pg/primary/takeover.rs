@@ -363,6 +363,10 @@ fn start_fill(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: Peer
     };
     let common = common.filter(|common| !splits(common) && !may_be_foreign(g, peer, &status));
     let had = status.fill.as_ref().map(|fill| fill.base);
+    // They may be damaged, which their checksums would not show. So the member keeps them on its list.
+    let given_up =
+        status.fill.iter().flat_map(|fill| &fill.missing).filter(|unit| matches!(unit, Unit::Object(_)));
+    let given_up: BTreeSet<Unit> = given_up.copied().take(g.settings.fill_objects_max).collect();
     let (cursor, missing, base) = match common {
         Some(common) => {
             let cursor = status.fill.as_ref().map_or(Cursor::End, |fill| fill.cursor);
@@ -385,7 +389,9 @@ fn start_fill(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: Peer
     };
     let inodes: BTreeSet<Unit> = missing.iter().filter(|u| matches!(u, Unit::Inode(_))).copied().collect();
     let missing: BTreeSet<Unit> = missing.into_iter().filter(|unit| wanted(*unit, cursor, &inodes)).collect();
-    let fill = Fill { base, cursor, missing: missing.iter().copied().collect() };
+    let is_compared = |unit: &&Unit| matches!(unit, Unit::Object(object) if Cursor::At(*object) > cursor);
+    let kept = given_up.iter().filter(is_compared).filter(|_| !mutant!("damaged-objects-pass-for-equal"));
+    let fill = Fill { base, cursor, missing: missing.iter().chain(kept).copied().collect() };
     tracing::info!(
         "placement group {}: filling server {} ({} objects changed, backfill {})",
         g.copy.pg,

@@ -21,6 +21,7 @@ mod absence;
 mod check;
 mod clients;
 mod cold;
+mod compared;
 mod failover;
 mod lost;
 mod masks;
@@ -153,7 +154,7 @@ fn live(seed: u64, faults: Faults) -> World {
 /// Lives through the worlds of these seeds, and says what was met.
 fn live_through(what: &str, seeds: impl Iterator<Item = u64>, faults: fn(u64) -> Faults) {
     let (mut done, mut faults_seen, mut worlds, mut coverage) = (0, 0, 0, Coverage::default());
-    let (mut aside, mut lost) = ((0, 0), 0);
+    let (mut aside, mut lost, mut compared) = ((0, 0), 0, 0);
     for seed in seeds {
         let world = live(seed, faults(seed));
         done += world.clients.done();
@@ -161,6 +162,7 @@ fn live_through(what: &str, seeds: impl Iterator<Item = u64>, faults: fn(u64) ->
         lost += world.lost_transactions;
         aside = (aside.0 + world.clients.aside.0, aside.1 + world.clients.aside.1);
         worlds += 1;
+        compared += u64::from(world.coverage.count("Push keeps") > 0);
         coverage.add(&world.coverage);
     }
     println!(
@@ -171,6 +173,8 @@ fn live_through(what: &str, seeds: impl Iterator<Item = u64>, faults: fn(u64) ->
     assert!(faults_seen > worlds && done > worlds, "too few faults or operations");
     if worlds > 1 {
         assert_happened(lost, "did a crash take a transaction back");
+        println!("backfills found equal objects in {compared} worlds");
+        assert_happened(compared, "did a backfill find equal objects");
     }
     assert!(aside.0 > done / 20, "members answer hardly any reads");
     println!("{} pairs of operation and phase:\n{}", coverage.len(), coverage.lines().join("\n"));

@@ -236,6 +236,9 @@ fn fill_anew(store: &mut SimStore) {
     let ((floor, log), table) = (copy.log.end(usize::MAX), copy.table.image(copy.head()));
     let fill = Fill { base: Position::default(), cursor: Cursor::Start, missing: Vec::new() };
     let mut cx = Context { now: Tick(0), unix_s: 0, lease_until: Tick(0), store };
+    while copy.is_moving() {
+        copy.move_objects(&mut cx).expect("room");
+    }
     copy.start_fill(&mut cx, floor, log, &table, fill, copy.pg_num).expect("room");
     copy.end_fill(&mut cx).expect("room");
     store.set_written(store.submitted());

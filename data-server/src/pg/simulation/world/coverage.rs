@@ -7,6 +7,7 @@ use protocol::data::DataRequest;
 use protocol::replication::{PeerMessage, StreamBody};
 
 use super::*;
+use crate::pg::comparison;
 
 /// Operations by phase of the replica that they came to.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +24,11 @@ impl Coverage {
     /// Pairs that were met.
     pub(in crate::pg::simulation) fn len(&self) -> usize {
         self.0.len()
+    }
+
+    /// How often this came, in any phase.
+    pub(in crate::pg::simulation) fn count(&self, what: &str) -> u64 {
+        self.0.iter().filter(|((other, _), _)| *other == what).map(|(_, count)| count).sum()
     }
 
     /// The pairs with their counts, a line each.
@@ -128,6 +134,7 @@ pub(super) fn name_of(message: &PeerMessage) -> &'static str {
             StreamBody::Tail { .. } => "Tail",
             StreamBody::Sync => "Sync",
             StreamBody::FillStart { .. } => "FillStart",
+            StreamBody::Push(push) if comparison::kept_after(push).is_some() => "Push keeps",
             StreamBody::Push(_) => "Push",
             StreamBody::FillInode { .. } => "FillInode",
             StreamBody::FillLater { .. } => "FillLater",
