@@ -4,7 +4,7 @@ use crate::admin::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::cluster_file::ClusterFile;
 use crate::{output_path, runtime};
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use metadata_server::backup::BackupError;
 use metadata_server::backup::format::{BackupWriter, Summary, verify};
@@ -43,6 +43,9 @@ pub(crate) struct BackupCommand {
     /// metadata servers is lost for good
     #[arg(long, value_name = "SERVERDIR", conflicts_with = "verify")]
     from: Option<PathBuf>,
+    /// It gives up rather than leave less free on the disk.
+    #[arg(skip)]
+    left_free: u64,
 }
 
 /// Make the directories of all metadata servers from a backup; none of them may run
@@ -64,7 +67,24 @@ pub(crate) struct RestoreCommand {
 /// Writes a backup of the cluster, or of the stopped server in the directory `from`. It replaces `file`.
 pub(crate) fn write(client: &ClientArguments, file: &Path, from: Option<&Path>) -> anyhow::Result<Summary> {
     let (client, file, from) = (client.clone(), file.to_owned(), from.map(Path::to_owned));
-    BackupCommand { client, file, force: true, verify: false, from }.write()
+    BackupCommand { client, file, force: true, verify: false, from, left_free: 0 }.write()
+}
+
+/// As [`write`] of the cluster, but it fails rather than leave less than `left_free` bytes on the disk.
+pub(crate) fn write_leaving(
+    client: &ClientArguments,
+    file: &Path,
+    left_free: u64,
+) -> anyhow::Result<Summary> {
+    BackupCommand {
+        client: client.clone(),
+        file: file.to_owned(),
+        force: true,
+        verify: false,
+        from: None,
+        left_free,
+    }
+    .write()
 }
 
 impl BackupCommand {
@@ -128,14 +148,14 @@ impl BackupCommand {
 
     async fn fetch(&self, partial: &Path) -> anyhow::Result<()> {
         let admin = Admin::new(&self.client)?;
-        let fetched = Self::receive(&admin, partial).await;
+        let fetched = self.receive(&admin, partial).await;
         // The leader serves only two backups at once, and each lasts as long as its connection.
         admin.endpoint.close("the backup has ended");
         let _ = tokio::time::timeout(FAREWELL_TIMEOUT, admin.endpoint.wait_idle()).await;
         fetched
     }
 
-    async fn receive(admin: &Admin, partial: &Path) -> anyhow::Result<()> {
+    async fn receive(&self, admin: &Admin, partial: &Path) -> anyhow::Result<()> {
         let mut rows = admin.backup().await?;
         let failed = || format!("cannot write {}", partial.display());
         let file =
@@ -143,6 +163,14 @@ impl BackupCommand {
         let mut writer = BackupWriter::new(BufWriter::new(file), rows.head.clone()).with_context(failed)?;
         while let Some(chunk) = rows.next().await.map_err(|why| anyhow!(why))? {
             writer.push(&chunk)?;
+            if self.left_free > 0 {
+                let space = rustix::fs::statvfs(partial).with_context(failed)?;
+                ensure!(
+                    space.f_bavail * space.f_frsize >= self.left_free,
+                    "the disk is too full for {}",
+                    escape_path(&self.file)
+                );
+            }
         }
         sync(writer.finish()?.0).with_context(failed)
     }
