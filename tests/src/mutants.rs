@@ -174,6 +174,13 @@ const MUTANTS: &[Mutant] = &[
     mutant("epoch-before-history", "6", ZAB, "the epoch is written before the history that it stands for"),
     mutant("unsynced-acks-commit", "7", ZAB, "acks count before the ack of NEWLEADER"),
     mutant("commit-before-uptodate", "8", ZAB, "a COMMIT before UPTODATE delivers"),
+    mutant(
+        "archive-serves-cut-entries",
+        "10",
+        UNITS,
+        "a follower is sent entries of the archive that were cut",
+    ),
+    mutant("transfer-trusts-the-receiver", "13", UNITS, "a resumed transfer keeps rows that have changed"),
     mutant("log-with-holes", "10", ZAB, "entries are taken that are no neighbours"),
     mutant("diff-across-a-gap", "11", ZAB, "a DIFF starts where the log starts, whatever the follower has"),
     mutant("snapshot-in-memory", "13", ZAB, "the last zxid moves before the snapshot is durable"),

@@ -133,6 +133,8 @@ fn worlds_keep_every_promise_and_recover() {
     assert!(total.committed >= 50 * worlds, "too few transactions: {total:?}");
     assert!(total.leaders >= 2 * worlds, "too few leaders: {total:?}");
     assert!(total.grants > 0 && total.ended > 0 && total.installs > 0, "{total:?}");
+    assert!(total.archive_syncs >= worlds / 2 && total.archive_reads >= worlds, "{total:?}");
+    assert!(total.resumed_transfers > 0 && total.cold_reads >= 20 * worlds, "{total:?}");
     assert!(total.changes > 0 && total.checkpoints > 0, "{total:?}");
     assert!(decided.linearizable > 10 * decided.undecided, "{decided:?}");
     let mounts = total.mounts;

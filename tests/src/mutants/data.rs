@@ -54,6 +54,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "two members hand the lead to each other for ever",
     ),
     mutant(
+        "restart-forgets-a-split",
+        "data: splits",
+        GROUPS,
+        "a child serves before its objects have arrived",
+    ),
+    mutant(
         "split-waits-for-a-dead-member",
         "data: splits",
         GROUPS,
@@ -76,6 +82,24 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "data: recovery",
         GROUPS,
         "a learner that starts again deletes what it was sent",
+    ),
+    mutant(
+        "equal-versions-are-equal-objects",
+        "data: recovery",
+        GROUPS,
+        "a backfill does not compare checksums",
+    ),
+    mutant(
+        "strays-among-equal-objects-stay",
+        "data: recovery",
+        GROUPS,
+        "a backfill skips objects that were deleted",
+    ),
+    mutant(
+        "damaged-objects-pass-for-equal",
+        "data: recovery",
+        GROUPS,
+        "a backfill skips what a member has given up",
     ),
     mutant(
         "older-copy-is-believed",

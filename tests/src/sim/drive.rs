@@ -186,6 +186,7 @@ impl World {
         let result = self.settle(id, &mut running, moment);
         let took_ns = running.core.work().saturating_sub(before) * self.shape.row_ns();
         running.busy_until_ns = running.busy_until_ns.max(time * 1_000_000) + took_ns;
+        self.counts.cold_reads += running.cache.take_misses();
         let failure = running.failure.take();
         self.server(id).running = Some(running);
         result?;
@@ -208,6 +209,9 @@ impl World {
             if let Some(output) = running.peer.poll_output() {
                 self.carry_out(id, running, moment, output)?;
                 self.note_proposals(id, running)?;
+            } else if let Some(read) = running.peer.poll_archive_read() {
+                let (incarnation, after) = (self.server(id).incarnation, self.rng.between(0, 30));
+                self.schedule_in(after, Happening::ArchiveRead { server: id, incarnation, read });
             } else if let Some(action) = running.core.poll_action() {
                 self.carry_out_action(id, action)?;
             } else if self.drive_gateway(id, running, moment)? {
@@ -346,7 +350,9 @@ impl World {
             // Everybody can be reached from the beginning.
             Output::MembershipChanged { .. } => {}
             Output::NeedSnapshot { to, session, at_least } => {
-                self.send_snapshot(id, running, moment, to, session, at_least);
+                if !self.sync_from_archive(running, to, session) {
+                    self.send_snapshot(id, running, moment, to, session, at_least);
+                }
             }
             Output::StopSnapshot { to, session } => {
                 if running.sending.get(&to) == Some(&session) {

@@ -6,6 +6,8 @@
 //! | file | what |
 //! |---|---|
 //! | `world`, `drive`, `storage` | the event loop; a server's driver; its log, checkpoints and snapshots |
+//! | `catch_up` | a leader's archive, and transfers of its state |
+//! | `cold` | reads of the state that wait for the disk |
 //! | `server`, `disk`, `network` | what runs, where it writes, how it talks |
 //! | `mounts` | the real client under a model of the kernel, its workloads and its invariants |
 //! | `actor`, `program`, `data_server`, `reader` | clients of the plain protocol, what they do, data servers, who reads from followers |
@@ -21,6 +23,8 @@
 mod accidents;
 mod actor;
 mod admin;
+mod catch_up;
+mod cold;
 mod console;
 mod contents;
 mod coverage;
@@ -71,6 +75,14 @@ pub struct Counts {
     pub changes: u64,
     /// Snapshots installed.
     pub installs: u64,
+    /// Followers that needed no snapshot, as the leader's archive had their place.
+    pub archive_syncs: u64,
+    /// Reads of an archive.
+    pub archive_reads: u64,
+    /// Transfers of a state that made use of what an earlier one had left.
+    pub resumed_transfers: u64,
+    /// Reads of the state that waited for the disk.
+    pub cold_reads: u64,
     /// Requests to cut objects.
     pub trims: u64,
     /// Faults.
@@ -136,6 +148,10 @@ impl Counts {
             &mut self.reinstatements,
             &mut self.late_mounts,
             &mut self.parts,
+            &mut self.cold_reads,
+            &mut self.archive_syncs,
+            &mut self.archive_reads,
+            &mut self.resumed_transfers,
         ];
         let theirs = [
             other.steps,
@@ -159,6 +175,10 @@ impl Counts {
             other.reinstatements,
             other.late_mounts,
             other.parts,
+            other.cold_reads,
+            other.archive_syncs,
+            other.archive_reads,
+            other.resumed_transfers,
         ];
         mine.into_iter().zip(theirs).for_each(|(mine, theirs)| *mine += theirs);
         other.accidents.iter().for_each(|(kind, count)| *self.accidents.entry(kind).or_default() += count);

@@ -47,7 +47,7 @@ pub(crate) struct Oracle {
     closing: std::collections::BTreeSet<SessionId>,
     digests: BTreeMap<u64, u64>,
     /// What reads at a revision were answered, by revision and question; of the last revisions only.
-    answers_at: BTreeMap<(u64, u64), String>,
+    answers_at: BTreeMap<(u64, u64), Vec<String>>,
     /// The largest revision told to anybody by a time.
     revisions: Vec<(u64, u64)>,
     pub(crate) ledger: Ledger,
@@ -88,15 +88,21 @@ impl Oracle {
 
     // ---- reads from any server ----------------------------------------------------------------------------------
 
-    /// A read of this revision was answered: with the same as every other one.
-    pub(crate) fn read_at(&mut self, revision: u64, question: u64, answer: String) -> Result<(), String> {
+    /// A read of this revision was answered: with the same as every other one, as far as both pages of a listing go.
+    pub(crate) fn read_at(
+        &mut self,
+        revision: u64,
+        question: u64,
+        answer: Vec<String>,
+    ) -> Result<(), String> {
         const KEPT: usize = 4096;
         let known = self.answers_at.entry((revision, question)).or_insert_with(|| answer.clone());
-        if *known != answer {
+        if !known.starts_with(&answer) && !answer.starts_with(known) {
             return Err(format!(
-                "question {question} at revision {revision} has two answers: {known} and {answer}"
+                "question {question} at revision {revision} has two answers: {known:?} and {answer:?}"
             ));
         }
+        known.extend(answer.into_iter().skip(known.len()));
         if self.answers_at.len() > KEPT {
             self.answers_at.pop_first();
         }

@@ -3,7 +3,7 @@
 //! Judged are: each answer is of the revision that was asked for or a later one; two answers to one question of one
 //! revision are equal, whoever gave them; and a sync names a revision that contains everything told to anybody before.
 
-use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, ReadOp};
+use protocol::meta::{MetaError, MetaReply, MetaRequest, MetaResponse, ReadAnswer, ReadOp};
 use protocol::{InodeId, Revision};
 
 use super::actor::{Link, Stage};
@@ -98,7 +98,15 @@ impl Reader {
                 if revision.0 < at_least {
                     return Err(format!("a read of revision {at_least} was answered from {revision}"));
                 }
-                stage.oracle.read_at(revision.0, question, format!("{answer:?}"))?;
+                let parts = match answer {
+                    ReadAnswer::Entries { entries, end } => entries
+                        .iter()
+                        .map(|entry| format!("{entry:?}"))
+                        .chain(end.then(|| "end".to_owned()))
+                        .collect(),
+                    other => vec![format!("{other:?}")],
+                };
+                stage.oracle.read_at(revision.0, question, parts)?;
                 stage.oracle.told(revision.0, stage.time);
                 self.seen = revision.0;
                 if stage.rng.chance(300) {

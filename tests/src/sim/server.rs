@@ -23,6 +23,8 @@ use zab::{
     Record, Recovered, Role, SnapshotDescriptor, Tick, Zxid,
 };
 
+use super::catch_up::Archived;
+use super::cold::{ColdImage, PageCache};
 use super::disk::SimDisk;
 use super::shape::Shape;
 use super::world::Happening;
@@ -30,6 +32,8 @@ use crate::simulation::rng::Rng;
 
 /// Small, so that segments roll and are purged all the time.
 const SEGMENT_BYTES: u64 = 32 << 10;
+/// Smaller still, so that an archive has several.
+const ARCHIVED_SEGMENT_BYTES: u64 = 8 << 10;
 
 /// A state file: immutable once written, shared by those who read it.
 #[derive(Clone, Default)]
@@ -113,7 +117,7 @@ pub(crate) type Token = (u64, u64);
 /// A process.
 pub(crate) struct Running {
     pub(crate) peer: Peer,
-    pub(crate) core: Core<Image, Token>,
+    pub(crate) core: Core<ColdImage, Token>,
     pub(crate) stream: DiskStream,
     /// The storage stream's elements that were not begun.
     pub(crate) pending: VecDeque<DiskOperation>,
@@ -130,6 +134,8 @@ pub(crate) struct Running {
     pub(crate) installing: VecDeque<(u64, SnapshotDescriptor)>,
     pub(crate) sending: BTreeMap<PeerId, u64>,
     pub(crate) receiving: Option<u64>,
+    pub(crate) archive: Archived,
+    pub(crate) cache: PageCache,
     pub(crate) is_syncing: bool,
     pub(crate) tick_at: Option<u64>,
     /// Its work so far takes until then, in nanoseconds of the world's time. Meanwhile it hears nothing.
@@ -194,7 +200,7 @@ impl Broadcast for Watched<'_> {
 
 impl Running {
     /// The core and the quorum that it calls.
-    pub(crate) fn split(&mut self, tick: Tick) -> (&mut Core<Image, Token>, Watched<'_>) {
+    pub(crate) fn split(&mut self, tick: Tick) -> (&mut Core<ColdImage, Token>, Watched<'_>) {
         let quorum = Watched { peer: &mut self.peer, tick, proposals: &mut self.proposals };
         (&mut self.core, quorum)
     }
@@ -206,7 +212,7 @@ impl Running {
             self.stream.stage(operation, &mut group)?;
         }
         self.stream.commit(&group)?;
-        self.stream.purge(&group)?;
+        self.purge(&group)?;
         Ok(group.token())
     }
 }
@@ -220,6 +226,11 @@ pub(crate) struct Server {
     pub(crate) disk: SimDisk,
     /// Complete state files by their ids.
     pub(crate) images: BTreeMap<u64, Image>,
+    /// What transfers have left that broke off.
+    pub(crate) partial: Image,
+    archive_bytes: Option<u64>,
+    /// In rows of work.
+    read_wait: u64,
     /// What the directory begins with when there is none.
     pub(crate) fresh: Record,
     /// Boxed, as it is taken out and put back with every step.
@@ -280,6 +291,9 @@ impl Server {
             inbox: Default::default(),
             stalled_until: 0,
             slow: (0, 0),
+            partial: Image::default(),
+            archive_bytes: shape.archive_bytes,
+            read_wait: shape.turn_rows * shape.read_budgets,
             turn_rows: shape.turn_rows,
             records_terms: shape.has_accidents,
             left: Vec::new(),
@@ -327,7 +341,9 @@ impl Server {
         let options = StorageOptions {
             cluster: [7; 16],
             server: self.id,
-            log: LogOptions { segment_bytes: SEGMENT_BYTES },
+            log: LogOptions {
+                segment_bytes: self.archive_bytes.map_or(SEGMENT_BYTES, |_| ARCHIVED_SEGMENT_BYTES),
+            },
         };
         let fresh = self.fresh.clone();
         let opened = DiskStream::open_or_create(&directory, Path::new("simulated"), &options, || fresh);
@@ -345,7 +361,9 @@ impl Server {
         if record.snapshot.is_some_and(|snapshot| applied < snapshot.zxid) {
             return Err(BootError::Broken(format!("the installed state {state_id} is gone")));
         }
-        let mut core = Core::new(self.core.clone(), image).map_err(|e| BootError::Broken(e.to_string()))?;
+        let cache = PageCache::new(self.read_wait);
+        let mut core =
+            Core::new(self.core.clone(), cache.over(image)).map_err(|e| BootError::Broken(e.to_string()))?;
         core.set_turn_rows(self.turn_rows);
         core.keep_journal();
         if self.records_terms {
@@ -374,6 +392,8 @@ impl Server {
             installing: VecDeque::new(),
             sending: BTreeMap::new(),
             receiving: None,
+            archive: Archived::new(directory, self.archive_bytes),
+            cache,
             is_syncing: false,
             tick_at: None,
             busy_until_ns: 0,

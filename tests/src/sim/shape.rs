@@ -44,7 +44,11 @@ pub(crate) struct Shape {
     pub(crate) has_drift: bool,
     /// A metadata server's budget of work.
     pub(crate) turn_rows: u64,
+    /// A read of the state that is not in memory takes so many budgets.
+    pub(crate) read_budgets: u64,
     pub(crate) checkpoint_bytes: u64,
+    /// What servers keep of older log; `None` if they have no archive.
+    pub(crate) archive_bytes: Option<u64>,
     /// Between two calls of a client's program.
     pub(crate) think_ms: u64,
     /// The same for a process on a mount.
@@ -71,7 +75,12 @@ impl Shape {
         Variant { caching, has_library, has_snapshots, is_overloaded }: Variant,
     ) -> Self {
         let mounts = if has_library { 3 } else { self.mounts };
+        // The servers are beside the point there.
+        let (archive_bytes, read_budgets) =
+            if is_overloaded { (None, 0) } else { (self.archive_bytes, self.read_budgets) };
         Self {
+            archive_bytes,
+            read_budgets,
             caching: caching.unwrap_or(self.caching),
             has_library,
             has_snapshots,
@@ -146,6 +155,8 @@ pub(crate) fn shape(seed: u64) -> Shape {
         has_accidents: false,
         caching: rng.pick(&[Caching::Strict, Caching::Full, Caching::Mixed]),
         turn_rows: rng.pick(&[150, 1_000, metadata_server::core::TURN_ROWS_DEFAULT]),
+        archive_bytes: rng.pick(&[None, Some(0), Some(30_000), Some(30_000), Some(300_000), Some(300_000)]),
+        read_budgets: rng.pick(&[0, 1, 2, 3]),
     }
 }
 

@@ -144,7 +144,7 @@ impl World {
         server.images.insert(running.state_id, image.clone());
         self.counts.checkpoints += 1;
         self.step(id, |running, _| {
-            running.core.checkpointed(image);
+            running.core.checkpointed(running.cache.over(image));
             running.peer.compact(zxid);
         })
     }
@@ -185,16 +185,23 @@ impl World {
         let sender = self.server(from);
         let is_wanted = sender.incarnation == incarnation
             && sender.running.as_mut().is_some_and(|r| r.sending.remove(&to) == Some(session));
-        if !is_wanted {
-            return Ok(());
+        let snapshot = SnapshotDescriptor { id, zxid: image.zxid(), length: image.0.len() as u64, crc: 0 };
+        if !is_wanted || (self.is_chaos && self.rng.chance(300)) {
+            let pieces = self.rng.below(40) as usize;
+            self.transfer(&image, to, pieces)?;
+            let fail = |running: &mut Running, moment: Moment| {
+                running.peer.snapshot_failed(to, session, moment.tick)
+            };
+            return if is_wanted { self.step(from, fail) } else { Ok(()) };
         }
         let receiver = self.server(to);
         let takes = receiver.running.as_ref().is_some_and(|r| r.role == Role::Looking);
         if !takes || receiver.is_paused || !self.network.is_open(from, to) {
             return self.step(from, |running, moment| running.peer.snapshot_failed(to, session, moment.tick));
         }
-        let snapshot = SnapshotDescriptor { id, zxid: image.zxid(), length: image.0.len() as u64, crc: 0 };
-        self.server(to).images.insert(id, image);
+        self.transfer(&image, to, usize::MAX)?;
+        let receiver = self.server(to);
+        receiver.images.insert(id, std::mem::take(&mut receiver.partial));
         self.step(to, |running, moment| {
             running.receiving = Some(id);
             running.peer.snapshot_received(from, snapshot, moment.tick);
@@ -212,7 +219,7 @@ fn install(
         running.failure = Some(format!("the received state {} is gone", snapshot.id));
         return;
     };
-    if let Err(error) = running.core.install(image) {
+    if let Err(error) = running.core.install(running.cache.over(image)) {
         running.failure = Some(error.to_string());
     }
     running.generation += 1;

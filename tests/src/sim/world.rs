@@ -65,6 +65,11 @@ pub(crate) enum Happening {
         id: u64,
         image: Image,
     },
+    ArchiveRead {
+        server: PeerId,
+        incarnation: u64,
+        read: zab::ArchiveRead,
+    },
     CheckpointDue {
         server: PeerId,
         incarnation: u64,
@@ -347,6 +352,7 @@ impl World {
             Happening::ZooKeeper(event) => event.server(),
             Happening::Synced { server, .. }
             | Happening::Tick { server, .. }
+            | Happening::ArchiveRead { server, .. }
             | Happening::CheckpointDue { server, .. }
             | Happening::CheckpointEnds { server, .. }
             | Happening::Trimmed { server, .. }
@@ -378,6 +384,9 @@ impl World {
             Happening::Tick { server, incarnation } => self.tick(server, incarnation),
             Happening::SnapshotArrives { from, incarnation, to, session, id, image } => {
                 self.snapshot_arrives(from, incarnation, to, session, id, image)
+            }
+            Happening::ArchiveRead { server, incarnation, read } => {
+                self.read_archive(server, incarnation, read)
             }
             Happening::CheckpointDue { server, incarnation } => self.start_checkpoint(server, incarnation),
             Happening::CheckpointEnds { server, incarnation, generation, writes, zxid } => {

@@ -11,6 +11,7 @@ mod balance;
 mod bit_rot;
 mod bounds;
 mod callers;
+mod catching_up;
 mod coherence;
 mod cold;
 mod config;
@@ -173,6 +174,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         cold::TESTS,
         kubernetes::TESTS,
         illness::TESTS,
+        catching_up::TESTS,
         maintenance::TESTS,
         upgrade::TESTS,
         upgrade::release_tests(),
