@@ -21,7 +21,6 @@ mod exclusion;
 mod flush;
 mod gather;
 mod grace;
-mod growth;
 mod pins;
 mod recalls;
 mod resizes;

@@ -4,8 +4,7 @@
 //! another mount has cut the file meanwhile. Therefore such an operation is answered only when there is no padding below its
 //! end, and no page is padded there until its caller has woken.
 
-use super::FilePages;
-use super::resizes::Truncating;
+use super::{FilePages, Truncating};
 use crate::core::padding::{Extent, Sizing};
 use crate::fs::ZabFs;
 use crate::fuse::{Interrupt, Operation, RequestHeader};
