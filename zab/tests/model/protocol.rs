@@ -370,7 +370,8 @@ impl Protocol {
             "commits are delivered from a prefix of the leader's history",
         )?;
         let next = server.delivered.len();
-        require(next < it.commit, "a quorum acknowledged what is delivered")?;
+        // Before it is established, a leader passes on what it has delivered in earlier epochs, as it does in a snapshot.
+        require(next < it.commit.max(it.delivered), "a quorum acknowledged what is delivered")?;
         require(next < server.durable.min(server.log.len()), "what is delivered is on the own disk")?;
         Arc::make_mut(&mut server.delivered).push(server.log[next]);
         if it.leader == s {
