@@ -1,6 +1,7 @@
 """Deferred work and the page cache. The first mount has cache=full, the second cache=strict."""
 
 import contextlib
+import ctypes
 import os
 import subprocess
 import threading
@@ -120,6 +121,18 @@ def a_follower_shows_a_deferred_create(a, _, mount, zabfs, cluster, follower):
     expect(" size 5 " in output, True, f"the size is in {output!r}")
 
 
+def decompressed(backup):
+    """The backup, followed by the contents of its zstd frames."""
+    zstd, size, block = ctypes.CDLL("libzstd.so.1"), ctypes.c_size_t, ctypes.create_string_buffer(16 << 20)
+    zstd.ZSTD_findFrameCompressedSize.restype = zstd.ZSTD_decompress.restype = size
+    parts, at = [backup], -1
+    while (at := backup.find(b"\x28\xb5\x2f\xfd", at + 1)) >= 0:
+        length = zstd.ZSTD_findFrameCompressedSize(backup[at:], size(len(backup) - at))
+        if length <= len(backup) - at:
+            parts.append(block[: zstd.ZSTD_decompress(block, size(len(block)), backup[at:], size(length))])
+    return b"".join(parts)
+
+
 def a_backup_holds_what_was_acknowledged(a, _, mount, zabfs, cluster, backup):
     command = prepared(zabfs, "metadata", "backup", backup, "--dir", cluster)
     (a / "d").mkdir()
@@ -128,7 +141,7 @@ def a_backup_holds_what_was_acknowledged(a, _, mount, zabfs, cluster, backup):
     with open(a / "d/open", "wb", buffering=0) as file:
         file.write(b"contents of an open file")
         run_while_deferred(mount, command)
-    rows = Path(backup).read_bytes()
+    rows = decompressed(Path(backup).read_bytes())
     for text in (b"a deferred name", b"contents of a closed file", b"contents of an open file"):
         expect(text in rows, True, f"the backup has {text!r}")
 

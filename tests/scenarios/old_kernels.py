@@ -32,9 +32,9 @@ def read_only_mappings_always_work(a, b):
                     os.pwrite(writer.fileno(), byte, 0)
                     expect(first_byte(a / "data", flags), byte, "beside a writer")
     with open(a / "data", "rb", buffering=0) as reader, open(b / "data", "r+b", buffering=0) as writer:
-        for byte in range(20):
-            os.pwrite(writer.fileno(), bytes([byte]), 7)
-            expect(os.pread(reader.fileno(), 1, 7)[0], byte, "the next read")
+        for value in range(20):
+            os.pwrite(writer.fileno(), bytes([value]), 7)
+            expect(os.pread(reader.fileno(), 1, 7)[0], value, "the next read")
 
 
 def a_writable_mapping_is_refused(a, _):

@@ -48,11 +48,15 @@ def only_another_mounts_change_disturbs_a_read(a, b):
         expect(path.stat().st_mtime_ns, (b / path.name).stat().st_mtime_ns, "the mtime")
         list(map(os.DirEntry.stat, os.scandir(path.parent)))
 
+    def open_in_every_mode(path, _):
+        for flags in (os.O_RDONLY, os.O_WRONLY, os.O_RDWR):
+            os.close(os.open(path, flags))
+
     disturbances = {
         "locks": lock_and_unlock,
         "touch": lambda path, _: os.utime(path),
         "sync": lambda path, _: (path.parent.parent / ".zabfs/sync").read_bytes(),
-        "open": lambda path, _: [os.close(os.open(path, flags)) for flags in (os.O_RDONLY, os.O_WRONLY, os.O_RDWR)],
+        "open": open_in_every_mode,
         "seek": lambda _, fd: os.lseek(fd, 0, os.SEEK_DATA),
         "stat": look_after_a_write,
         "stat-elsewhere": lambda path, _: (b / path.name).stat(),
@@ -106,7 +110,7 @@ def evicted_baselines_cost_no_bytes(a, b, mount):
     os.kill(int(mount), signal.SIGCONT)
     synced = outcome(view.flush)
     found = [os.pread(there, 4, offset) for offset in early]
-    expect((synced, found[0]) in (("EIO", b"1HTS"), ("ok", b"2HTS")), True, f"a page that both changed: {synced}, {found[0]}")
+    expect((synced, found[0]) in (("EIO", b"1HTS"), ("ok", b"2HTS")), True, f"a page that both changed: {synced}, {found[0]!r}")
     expect(set(found[1:]), {b"2.T."}, "the other pages")
 
 
