@@ -136,6 +136,9 @@ pub enum Question {
     Differences(u64),
     /// How many saved bytes would be freed if the file had only these snapshots.
     Freed(Vec<u64>),
+    /// Where the [live](crate::snapshot::restore::LIVE) file has bytes in stripes that are lost. Since
+    /// [`COLD_SPACE`](crate::version::COLD_SPACE).
+    Lost,
 }
 
 /// The answer to a [`Survey`], of one placement group or of all.

@@ -74,6 +74,8 @@ pub enum Request {
     CallBack,
     /// For servers and administrators: mounts commit their deferred work, and defer no more → [`Reply::Deferring`]
     Stop(Shutdown),
+    /// For administrators: lets a store register again that was removed or declared lost → [`Reply::Done`]
+    TakeBack(DataServerId),
 }
 
 impl Request {
@@ -86,6 +88,7 @@ impl Request {
             | Self::Retired { .. }
             | Self::CallBack
             | Self::Stop(_) => crate::version::ACCIDENTS,
+            Self::TakeBack(_) => crate::version::COLD_SPACE,
             _ => crate::version::FLEET,
         }
     }
@@ -117,7 +120,7 @@ pub enum StoreState {
     Away,
     /// It was revoked, removed or declared lost.
     Barred {
-        /// It may have the only copy of a placement group.
+        /// It may complete a placement group or a stripe that cannot be read.
         is_needed: bool,
     },
 }

@@ -18,6 +18,7 @@
 //! | [`ends`] | what a client remembers of groups' orders |
 //! | [`replication`] | data server ↔ data server |
 //! | [`cold`] | erasure coding and compression |
+//! | [`space`] | what a pool's data needs on each disk |
 //! | [`failover`] | the primary lease of a data server |
 //! | [`version`] | protocol versions, and how peers agree on one |
 //! | [`channel_kind`] | what the channels of a connection are for |
@@ -79,6 +80,7 @@ pub mod ranges;
 pub mod replication;
 pub mod settings;
 pub mod snapshot;
+pub mod space;
 pub mod split;
 pub mod terms;
 pub mod text;

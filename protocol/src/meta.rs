@@ -145,7 +145,7 @@ pub enum MetaRequest {
         /// In or out.
         in_cluster: bool,
     },
-    /// Forgets a data server for good; refused while a placement group needs it. Its store is not taken back.
+    /// Forgets a data server for good; refused while a placement group needs it. Its store is then refused.
     /// Administrators only.
     RemoveDataServer {
         /// The server.

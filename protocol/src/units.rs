@@ -93,6 +93,21 @@ pub fn seconds<T: TryFrom<u64>>(text: &str) -> Result<T, UnitError> {
     duration_in(text, SECOND)
 }
 
+/// A size in a unit that a person reads, such as `1.5 GiB`.
+pub fn size_text(count: u64) -> String {
+    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    if count < 1024 {
+        return format!("{count} B");
+    }
+    let mut value = count as f64 / 1024.0;
+    let mut unit = 0;
+    while value >= 1024.0 && unit + 1 < UNITS.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    format!("{value:.1} {}", UNITS[unit])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

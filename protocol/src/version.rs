@@ -83,6 +83,10 @@ pub const VOLUMES: u16 = 25;
 pub const ARCHIVE: u16 = 26;
 /// From this version on a cluster's stores split a group in steps, and groups are split by size.
 pub const SPLIT_STEPS: u16 = 26;
+/// From this version on a connection carries the [backfill limit](crate::cold::Fullness::BackfillFull) of fragments, their
+/// [digests](crate::cold::fragment::Request::Digest), and [`Request::TakeBack`](crate::fleet::Request::TakeBack). A cluster's
+/// stripe records may name a punch.
+pub const COLD_SPACE: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

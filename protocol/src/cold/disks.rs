@@ -9,10 +9,6 @@ use std::collections::BTreeMap;
 /// A failure domain, as its item in the CRUSH map.
 pub type Domain = i32;
 
-/// The codes that a refusal proposes, best first.
-const PROPOSED: [Code; 5] =
-    [Code::new(8, 3), Code::new(4, 2), Code::new(3, 2), Code::new(2, 2), Code::new(2, 1)];
-
 /// The disks below the root of a pool's rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Disks {
@@ -63,6 +59,15 @@ impl Disks {
     /// Whether the disk takes fragments.
     pub fn is_eligible(&self, server: DataServerId) -> bool {
         self.eligible.contains_key(&server)
+    }
+
+    /// The eligible disks, each with its weight.
+    pub(crate) fn eligible(&self) -> impl Iterator<Item = (DataServerId, u32)> {
+        self.eligible.iter().map(|(server, weight)| (*server, *weight))
+    }
+
+    pub(crate) fn exclude(&mut self, server: DataServerId) {
+        self.eligible.remove(&server);
     }
 
     /// The eligible disks in the order of their straw2 draws for a stripe.
@@ -137,10 +142,13 @@ impl Disks {
         }
         let cure = match (
             self.per_domain_for(code),
-            PROPOSED.iter().find(|code| self.per_domain_for(**code).is_some()),
+            Code::PROPOSED.iter().find(|code| self.per_domain_for(**code).is_some()),
         ) {
             (Some(most), _) => format!("per_domain={most} fits"),
             (None, Some(other)) => format!("erasure={other} fits"),
+            (None, None) if self.eligible.len() >= code.width() => format!(
+                "failure_domain=server fits, but does not survive the loss of a {domain}; otherwise the smallest code, 2+1, needs 3 {domain}s"
+            ),
             (None, None) => format!("the smallest code, 2+1, needs 3 {domain}s"),
         };
         Err(format!(
@@ -185,6 +193,7 @@ mod tests {
         assert!(refusal(3, 1, 2).ends_with("erasure=2+1 fits"));
         assert!(refusal(3, 2, 1).ends_with("per_domain=2 fits"));
         assert!(refusal(1, 9, 2).ends_with("needs 3 hosts"));
+        assert!(refusal(1, 6, 2).contains("failure_domain=server") && !refusal(1, 5, 2).contains("server"));
     }
 
     #[test]

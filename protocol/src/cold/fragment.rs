@@ -28,6 +28,8 @@ pub enum Allowance {
     FreesElsewhere,
     /// Further beyond it, since the stripe frees the holder's own replica.
     FreesHere,
+    /// Only up to the backfill limit. Since [`COLD_SPACE`](crate::version::COLD_SPACE).
+    Backfill,
 }
 
 /// A request.
@@ -49,6 +51,9 @@ pub enum Request {
     Orphans { pg: PgId, fragments: Vec<(FragmentId, GroupObject)> },
     /// A page of a group's chunks that have too few fragments → [`Reply::Unreadable`]
     Unreadable { group: Extent, after: Option<GroupObject> },
+    /// Reads a fragment whose contents no record describes → [`Reply::Digest`]. Since
+    /// [`COLD_SPACE`](crate::version::COLD_SPACE).
+    Digest { pool: PoolId, id: FragmentId },
 }
 
 /// A successful answer.
@@ -67,6 +72,8 @@ pub enum Reply {
     Fragments(Vec<FragmentId>),
     /// Chunks, each with whether a returning holder would make it readable; and the next page's `after`.
     Unreadable(Vec<(GroupObject, bool)>, Option<GroupObject>),
+    /// A fragment's length and crc32c.
+    Digest(u32, u32),
 }
 
 /// Why a request was not served.

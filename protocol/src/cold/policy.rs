@@ -17,6 +17,10 @@ pub struct Code {
 }
 
 impl Code {
+    /// The codes that a refusal proposes, best first.
+    pub const PROPOSED: &[Self] =
+        &[Self::new(8, 3), Self::new(4, 2), Self::new(3, 2), Self::new(2, 2), Self::new(2, 1)];
+
     /// A code with these fields.
     pub const fn new(k: u8, m: u8) -> Self {
         Self { k, m }

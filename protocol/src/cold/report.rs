@@ -95,7 +95,7 @@ pub struct Report {
 }
 
 /// The highest ratio that a data server has reached.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Fullness {
     /// None.
@@ -105,6 +105,27 @@ pub enum Fullness {
     NearlyFull,
     /// `full_ratio`.
     Full,
+    /// The backfill limit, halfway between the two. Since [`COLD_SPACE`](crate::version::COLD_SPACE).
+    BackfillFull,
+}
+
+/// From the emptiest to the fullest, which is not the order on the wire.
+impl Ord for Fullness {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let rank = |fullness: &Self| match fullness {
+            Self::Plenty => 0,
+            Self::NearlyFull => 1,
+            Self::BackfillFull => 2,
+            Self::Full => 3,
+        };
+        rank(self).cmp(&rank(other))
+    }
+}
+
+impl PartialOrd for Fullness {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 /// What a data server needs beside the map.
