@@ -8,6 +8,7 @@
 //! | `map` | data servers, their sessions and reports, and the configurations of placement groups |
 //! | `pools` | pools, and the number of their groups |
 //! | `cold` | policies for erasure coding and compression, and the count of stripes |
+//! | `space` | what a pool will hold, and whether a dead disk could be rebuilt |
 //! | `placement` | the CRUSH map, the planner and the balancer |
 //! | `failover`, `health` | silent data servers; slow and unreachable ones |
 //! | `machines`, `access` | joined machines and metadata servers; tokens and certificates |
@@ -29,6 +30,7 @@ pub(crate) mod map;
 pub(crate) mod placement;
 pub(crate) mod pools;
 pub(crate) mod settings;
+pub(crate) mod space;
 pub(crate) mod status;
 
 pub(crate) use context::{Context, Flow, Step};

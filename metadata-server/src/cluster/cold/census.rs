@@ -49,12 +49,12 @@ impl Census {
         }
     }
 
-    pub(super) fn striped_pools(&self) -> BTreeSet<PoolId> {
+    pub(crate) fn striped_pools(&self) -> BTreeSet<PoolId> {
         let pools = self.reports.values().flat_map(|report| &report.pools);
         pools.filter(|(_, pool)| pool.has_stripes).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn tally(&self, pool: PoolId) -> Tally {
+    pub(crate) fn tally(&self, pool: PoolId) -> Tally {
         self.sums.get(&pool).cloned().unwrap_or_default()
     }
 
@@ -62,7 +62,7 @@ impl Census {
         self.sums.get(&pool).map_or(0, |tally| tally.coded)
     }
 
-    pub(crate) fn has_unreadable_stripes(&self) -> bool {
+    pub(super) fn has_unreadable_stripes(&self) -> bool {
         self.sums.values().any(|tally| tally.lost + tally.unavailable > 0)
     }
 
@@ -109,5 +109,5 @@ impl Census {
 pub(super) struct Coverage {
     pub(super) uncounted: u32,
     /// The epoch of the oldest report, if every group is in one.
-    complete_at: Option<MapEpoch>,
+    pub(super) complete_at: Option<MapEpoch>,
 }

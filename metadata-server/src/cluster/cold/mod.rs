@@ -11,15 +11,16 @@ mod policies;
 mod status;
 
 pub(crate) use census::Census;
-pub(crate) use policies::{check_crush, keep_places};
-pub(crate) use status::{amend_status, cold_status, is_awaited, removal_obstacle};
+pub(crate) use policies::{all as policies, check_crush, keep_places};
+pub(crate) use status::{amend_status, cold_status, is_awaited, may_lack_fragments, removal_obstacle};
 
-use crate::cluster::{Context, Flow, Step, map};
+use crate::cluster::space::{self, PoolSpace};
+use crate::cluster::{Context, Flow, Step};
 use crate::replica::{ClientId, Next};
 use crate::state::{StoreError, View, key};
 use protocol::cold::{Fullness, Orders, Policy, Reply, Request};
 use protocol::meta::MetaError;
-use protocol::{PoolId, call, monitor};
+use protocol::{PoolId, call, monitor, version};
 use std::collections::BTreeMap;
 
 pub(crate) fn serve(cx: &mut Context<'_>, client: ClientId, request: Request) -> Flow {
@@ -28,14 +29,16 @@ pub(crate) fn serve(cx: &mut Context<'_>, client: ClientId, request: Request) ->
         Request::Change { nonce, pool, settings } => {
             tracing::info!("an administrator changes the pools: {pool:?}, {settings:?}");
             let striped = cx.servers.census.striped_pools();
+            let space = PoolSpace::new(cx, &pool);
             let answer = |reply| Step::Answer(wrap(reply));
-            return cx.change(|txn| policies::change(txn, nonce, &pool, &settings, &striped), answer);
+            return cx
+                .change(|txn| policies::change(txn, nonce, &pool, &settings, (&striped, &space)), answer);
         }
         Request::Status => cold_status(cx).map(Reply::Status),
         Request::Report(report) => {
             cx.replica.session(client)?;
             cx.servers.census.note(cx.replica.machine.map(), cx.replica.data_server(client), report);
-            orders(cx).map(Reply::Orders)
+            orders(cx, client).map(Reply::Orders)
         }
         _ => return Err(MetaError::Refused("this server does not know the request".into())),
     };
@@ -51,26 +54,24 @@ fn cold_pools(cx: &Context<'_>) -> Result<BTreeMap<PoolId, Option<Policy>>, Stor
     Ok(striped.chain(set).filter(|(pool, _)| cx.replica.machine.map().pools.contains_key(pool)).collect())
 }
 
-fn orders(cx: &Context<'_>) -> Result<Orders, StoreError> {
+fn orders(cx: &Context<'_>, client: ClientId) -> Result<Orders, StoreError> {
     let (map, mut orders) = (cx.replica.machine.map(), Orders::default());
     (orders.epoch, orders.pools) = (map.epoch, cold_pools(cx)?);
     if orders.pools.is_empty() {
         return Ok(orders);
     }
-    let ratios = map::full_ratios(cx.replica);
+    let announced = cx.replica.clients.get(&client).and_then(|client| client.version.as_ref());
+    let (model, is_older) = (space::model(cx), announced.is_some_and(|own| own.newest < version::COLD_SPACE));
     for (id, info) in &map.data_servers {
         if !info.up && cx.replica.machine.committed().get(&key::map_removed(*id, info.store))?.is_some() {
             orders.lost.insert(*id);
         }
-        let Some(report) = cx.servers.reports.get(id).filter(|report| report.capacity > 0) else { continue };
-        let on_disk = report
-            .disk
-            .map_or(u64::MAX, |disk| report.used.saturating_add(disk.spare).saturating_add(disk.growth));
-        if report.used >= ratios.full_at(report.capacity) {
-            orders.fullness.insert(*id, Fullness::Full);
-        } else if report.used >= ratios.nearfull_at(report.capacity.min(on_disk)) {
-            orders.fullness.insert(*id, Fullness::NearlyFull);
-        }
+        let fullness = match model.fullness(*id) {
+            Fullness::Plenty => continue,
+            Fullness::BackfillFull if is_older => Fullness::NearlyFull,
+            fullness => fullness,
+        };
+        orders.fullness.insert(*id, fullness);
     }
     Ok(orders)
 }

@@ -1,6 +1,7 @@
 //! The pools' policies: one row of the system table.
 
 use crate::cluster::settings::cluster_version;
+use crate::cluster::space::PoolSpace;
 use crate::cluster::{Transaction, placement, pools};
 use crate::state::key::{self, Key};
 use crate::state::{Result, StoreError, View, encode, load, refused};
@@ -20,7 +21,7 @@ fn row() -> Key {
 }
 
 /// It may include pools that were removed since its last change.
-pub(super) fn all(view: &dyn View) -> std::result::Result<BTreeMap<PoolId, Policy>, StoreError> {
+pub(crate) fn all(view: &dyn View) -> std::result::Result<BTreeMap<PoolId, Policy>, StoreError> {
     Ok(load(view, &row())?.unwrap_or_default())
 }
 
@@ -30,7 +31,7 @@ pub(super) fn change(
     nonce: u128,
     change: &PoolChange,
     settings: &[Setting],
-    striped: &BTreeSet<PoolId>,
+    (striped, space): (&BTreeSet<PoolId>, &PoolSpace),
 ) -> Result<Reply> {
     if cluster_version(txn.draft())? < version::COLD_DATA {
         return refused("erasure coding and compression need 'zabfs upgrade finish' first".to_owned());
@@ -59,7 +60,9 @@ pub(super) fn change(
     }
     let disks = disks_of(txn, &pool, &policy)?;
     let warnings = [pools::pool_warnings(txn, id, &pool)?, warnings(&pool, &policy, &disks)].concat();
-    Ok(Reply::Changed { effect: effect(&pool, &policy, &disks), warnings })
+    let effect =
+        Vec::from_iter([effect(&pool, &policy, &disks)].into_iter().chain(space.judge(txn)?)).join("; ");
+    Ok(Reply::Changed { effect, warnings })
 }
 
 fn apply(txn: &dyn Transaction, pool: &Pool, policy: &mut Policy, settings: &[Setting]) -> Result<()> {
@@ -202,6 +205,10 @@ fn warnings(pool: &Pool, policy: &Policy, disks: &Disks) -> Vec<String> {
         (
             policy.erasure.is_some_and(|code| code.m == 1),
             "with one parity fragment, a second failure or a bad block during a rebuild loses data",
+        ),
+        (
+            policy.erasure.is_some_and(|code| code.m > 1 && code.m == policy.per_domain),
+            "while a whole failure domain is down no fragment is spare, so a bad block makes data unreadable until it is back",
         ),
         (
             policy.erasure.is_some_and(|code| !disks.has_spare(code)),

@@ -57,6 +57,13 @@ pub(crate) fn removal_obstacle(cx: &Context<'_>, server: DataServerId) -> Option
     Some(format!("data server {server} {cause}: 'zabfs data drain {server}' waits until it has none"))
 }
 
+/// Whether a stripe is unreadable, or a group has not told of its stripes.
+pub(crate) fn may_lack_fragments(cx: &Context<'_>) -> Result<bool, StoreError> {
+    let (map, census) = (cx.replica.machine.map(), &cx.servers.census);
+    let is_unknown = |pool: PoolId| census.coverage(map, pool).complete_at.is_none();
+    Ok(census.has_unreadable_stripes() || cold_pools(cx)?.into_keys().any(is_unknown))
+}
+
 /// Whether reads of stripes may be waiting for the server.
 pub(crate) fn is_awaited(cx: &Context<'_>, server: DataServerId) -> bool {
     let needs = |pool: &PoolState| {
@@ -80,7 +87,12 @@ pub(crate) fn amend_status(cx: &Context<'_>, crush: &CrushMap, status: &mut Clus
 fn stripe_warnings(PoolState { name, tally, spare, .. }: &PoolState) -> Vec<String> {
     let (files, (disks, _)) = (PoolState::UNREADABLE, spare.unwrap_or_default());
     let all = [
-        (tally.lost, format!("have too few fragments left, and give I/O errors; {files}")),
+        (
+            tally.lost,
+            format!(
+                "have too few fragments left, and give I/O errors, unless a disk turns up for 'zabfs disk add --take-back'; {files}"
+            ),
+        ),
         (
             tally.unavailable,
             format!(

@@ -16,10 +16,15 @@ const STORES_MAX: usize = 64;
 
 /// The rows that keep the server's last store from registering.
 fn removals(state: &dyn View, server: DataServerId) -> std::result::Result<Vec<Key>, StoreError> {
-    let prefix = match load::<DataServerInfo>(state, &key::map_server(server))? {
-        Some(info) => key::map_removed(server, info.store),
-        None => [&[key::MAP, key::MAP_REMOVED], &u64::from(server.0).to_be_bytes()[..]].concat(),
+    let Some(info) = load::<DataServerInfo>(state, &key::map_server(server))? else {
+        return all_removals(state, server);
     };
+    let last = key::map_removed(server, info.store);
+    Ok(Vec::from_iter(state.get(&last)?.map(|_| last)))
+}
+
+fn all_removals(state: &dyn View, server: DataServerId) -> std::result::Result<Vec<Key>, StoreError> {
+    let prefix = [&[key::MAP, key::MAP_REMOVED], &u64::from(server.0).to_be_bytes()[..]].concat();
     Ok(state.scan(&prefix, &key::prefix_end(&prefix), STORES_MAX)?.into_iter().map(|(row, _)| row).collect())
 }
 
@@ -38,9 +43,8 @@ pub(super) fn store_state(
         return Ok(StoreState::Away);
     }
     let is_up = |member: &Member| map.data_servers.get(&member.server).is_some_and(|info| info.up);
-    let mut waiting = map.pgs.values().filter(|config| !config.certain().any(is_up));
-    let is_needed = lacks_fragments
-        || waiting.any(|config| config.in_sync.is_empty() || config.in_sync_member(server).is_some());
+    // Only the store itself knows which older copies and replaced fragments it has.
+    let is_needed = lacks_fragments || map.pgs.values().any(|config| !config.certain().any(is_up));
     Ok(StoreState::Barred { is_needed })
 }
 
@@ -67,11 +71,7 @@ pub(super) fn adopt_store(txn: &mut dyn Transaction, adoption: &Adoption, asker:
             holder.name
         ));
     }
-    if txn.draft().get(&key::map_server(server))?.is_none() && !removals.is_empty() {
-        // With a start on record it is no stranger.
-        txn.put(key::map_start(server), encode(&0_u64));
-    }
-    removals.into_iter().for_each(|row| txn.delete(row));
+    unbar(txn, server, removals)?;
     if holder.name != *certificate {
         // It is no certificate of its former machine any more.
         let mut former = Holder::default();
@@ -85,6 +85,29 @@ pub(super) fn adopt_store(txn: &mut dyn Transaction, adoption: &Adoption, asker:
     *next = server.0.saturating_add(1).max(*next);
     txn.put(authority_key(), encode(&authority));
     record_issued(txn, &holder, Some(key_digest(&adoption.key)))
+}
+
+fn unbar(txn: &mut dyn Transaction, server: DataServerId, removals: Vec<Key>) -> Result<()> {
+    if txn.draft().get(&key::map_server(server))?.is_none() && !removals.is_empty() {
+        // With a start on record it is no stranger.
+        txn.put(key::map_start(server), encode(&0_u64));
+    }
+    removals.into_iter().for_each(|row| txn.delete(row));
+    Ok(())
+}
+
+/// Lets every store that a data server has had register again, with the certificate that it has. It may be repeated.
+pub(super) fn take_back(txn: &mut dyn Transaction, server: DataServerId) -> Result<()> {
+    let (info, removals) =
+        (txn.load::<DataServerInfo>(&key::map_server(server))?, all_removals(txn.draft(), server)?);
+    if info.as_ref().is_some_and(|info| info.up) {
+        return refused(format!(
+            "data server {server} is running; to put an earlier store back, stop it first"
+        ));
+    } else if info.is_none() && removals.is_empty() && txn.draft().get(&key::map_start(server))?.is_none() {
+        return refused(format!("there never was a data server {server}"));
+    }
+    unbar(txn, server, removals)
 }
 
 fn new_holder(txn: &dyn Transaction, adoption: &Adoption) -> Result<Holder> {

@@ -24,7 +24,7 @@ use crate::cluster::history::{self, Lineage};
 use crate::cluster::{Context, Flow, Step, settings};
 use crate::replica::{AnyReplica, ClientId, Kind, Next, confirm};
 use crate::state::{StoreError, View};
-use adoption::adopt_store;
+use adoption::{adopt_store, take_back};
 use prep::{check_in, note_backup, release_machine, reserve_certificate, retire, take_out};
 use protocol::fleet::{Adoption, DISKS_MAX, EVENTS_PAGE_MAX, Hosts, Orders, Reply, Request};
 use protocol::identity::{NAME_BYTES_MAX, Role};
@@ -40,7 +40,7 @@ const EXPIRING_SAID_MAX: usize = 8;
 
 /// Whether others than administrators may send it.
 pub(super) fn is_for_machines(request: &Request) -> bool {
-    !matches!(request, Request::Expiries(_) | Request::BackedUp)
+    !matches!(request, Request::Expiries(_) | Request::BackedUp | Request::TakeBack(_))
 }
 
 fn reply(reply: Reply) -> call::Reply {
@@ -112,6 +112,10 @@ pub(super) fn begin_fleet(cx: &mut Context<'_>, client: ClientId, request: Reque
             let text = format!("{machine} has taken over the disk of data server {}", adoption.server);
             cx.change_and_note(|txn| adopt_store(txn, &adoption, asker), |()| (Kind::Machine, text), done)
         }
+        Request::TakeBack(server) => {
+            let text = format!("the store of data server {server} is taken back");
+            cx.change_and_note(|txn| take_back(txn, server), |()| (Kind::Repair, text), done)
+        }
         Request::Retired { server, present } => {
             let is_up = |id| cx.replica.machine.map().data_servers.get(id).is_some_and(|info| info.up);
             if !present.iter().take(DISKS_MAX).all(is_up) {
@@ -154,7 +158,7 @@ fn read_fleet(cx: &mut Context<'_>, request: &Request) -> Flow {
                 cx.replica.machine.map(),
                 *server,
                 name,
-                cx.servers.census.has_unreadable_stripes(),
+                crate::cluster::cold::may_lack_fragments(cx)?,
             )?),
             Request::Expiries(after) => Reply::Expiries(rows::expiry_page(&state, after.as_deref())?),
             Request::Events { after, limit } => {

@@ -11,7 +11,7 @@ use protocol::replication::{Holding, Position};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An administrator says that what a server held is gone for good: groups that wait for it go on with their other
-/// members, and the store is never taken back. Nothing else lets a group have fewer than `min_size` members.
+/// members, and the store is refused. Nothing else lets a group have fewer than `min_size` members.
 ///
 /// A group keeps its last member, so that nobody takes it for empty. Who leads the others is the planner's
 /// decision, by the same rules as ever: a certain member, or when all are uncertain and there, the one with most.

@@ -32,7 +32,7 @@ pub(crate) use prep::{
 };
 pub(crate) use reports::{
     DataServers, Rates, full_ratios, led_groups, note_report, outlived_since, overdue, pool_space,
-    recovering, recovery, report_age, scrub_summary, shared_room, store_positions,
+    recovering, recovery, report_age, scrub_summary, shared_room, space_model, store_positions,
 };
 pub(crate) use sessions::{
     EMPTIED, begin_data_heartbeat, begin_registration, propose_group, renew_server, take_leave,

@@ -59,8 +59,9 @@ pub(crate) fn register(txn: &mut dyn Transaction, registration: &Registration<'_
     let Registration { server, session, said } = *registration;
     if txn.draft().get(&key::map_removed(server, said.store))?.is_some() {
         return Err(MetaError::Refused(format!(
-            "data server {server} with the store {:x} was removed from the cluster or declared lost, and what it \
-             holds is out of date; to use the machine again, start it with an empty directory",
+            "data server {server} with the store {:x} was removed from the cluster or declared lost. Keep it \
+             while any data is lost: 'zabfs disk add MOUNTPOINT --take-back' uses it again, or 'zabfs data take-back {server}' in \
+             a cluster that was set up by hand. Otherwise start the server with an empty directory",
             said.store
         ))
         .into());

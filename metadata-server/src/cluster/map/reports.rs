@@ -9,6 +9,7 @@ use crate::state::{key, load};
 use protocol::map::{ClusterMap, DataServerInfo};
 use protocol::meta::{DataServerReport, DiskRoom, FullRatios, PgReport, RecoveryStatus, ScrubSummary, Space};
 use protocol::replication::Holding;
+use protocol::space::Model;
 use protocol::{DataServerId, PgId, PoolId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -211,25 +212,16 @@ pub(crate) fn pool_space(
             *on.entry(member.server).or_default() += 1;
         }
     }
-    // Bytes left, and how many groups share them.
-    let (mut servers, mut file_systems) = (Vec::new(), BTreeMap::<u64, (u64, u64)>::new());
-    for (server, count) in on {
-        let Some(report) = reports.get(&server).filter(|report| report.capacity > 0) else {
-            continue;
-        };
-        servers.push((full.full_at(report.capacity).saturating_sub(report.used), count));
-        if let Some(disk) = report.disk {
-            let (left, sharing) = file_systems.entry(disk.file_system).or_insert((disk.growth, 0));
-            (*left, *sharing) = (left.saturating_add(disk.spare), *sharing + count);
-        }
-    }
-    let free = |(left, count): (u64, u64)| (u128::from(left) * u128::from(groups) / u128::from(count)) as u64;
-    let free = servers.into_iter().chain(file_systems.into_values()).map(free).min()?;
+    let free = space_model(reports, full).available(&on, groups)?;
     let stored: u64 = led_groups(reports, map)
         .filter(|(_, pg, _)| pg.pool == pool)
         .map(|(_, _, report)| report.bytes)
         .sum();
     Some(Space { total: stored.saturating_add(free), free, inodes: 0 })
+}
+
+pub(crate) fn space_model(reports: &Reports, ratios: FullRatios) -> Model {
+    Model::new(ratios, reports.iter().map(|(id, report)| (*id, report.used, report.capacity, report.disk)))
 }
 
 /// When data servers count as full.

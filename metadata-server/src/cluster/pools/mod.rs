@@ -9,11 +9,20 @@ pub(crate) use prep::{
     create_default_pool, failure_domain, is_new_order, known_pool, pool_named, pool_warnings, rule_name,
 };
 
+use crate::cluster::space::PoolSpace;
 use crate::cluster::{Context, Flow, Step};
 use protocol::meta::{MetaReply, PoolChange};
 
 pub(crate) fn order_pool(cx: &mut Context<'_>, nonce: u128, change: PoolChange) -> Flow {
     tracing::info!("an administrator changes the pools: {change:?}");
     let changed = |warnings| Step::Say(Ok(MetaReply::PoolChanged(warnings)));
-    cx.change(|txn| change_pool(txn, nonce, &change), changed)
+    let space = PoolSpace::new(cx, &change);
+    cx.change(
+        |txn| {
+            let mut notes = change_pool(txn, nonce, &change)?;
+            notes.extend(space.judge(txn)?.filter(|_| matches!(change, PoolChange::Set { .. })));
+            Ok(notes)
+        },
+        changed,
+    )
 }

@@ -12,7 +12,7 @@ use crate::cluster::health::{self, Disks};
 use crate::cluster::interface::Summary;
 use crate::cluster::placement::{self, Planner};
 use crate::cluster::pools::{self, failure_domain, rule_name};
-use crate::cluster::{Context, cold, machines, map};
+use crate::cluster::{Context, cold, machines, map, space};
 use crate::state::DEFAULT_POOL;
 use crush::CrushMap;
 use protocol::meta::{
@@ -105,6 +105,7 @@ fn describe(cx: &Context<'_>, (planner, failovers, disks): Sources<'_>, summary:
             cx.replica.outdated.as_ref().map_or_else(|| cx.complaints.warnings(), |why| vec![why.clone()]),
             machines::shutdown_warnings(cx),
             space_warnings(cx, ratios),
+            Vec::from_iter(space::rebuild_warning(cx, &crush)),
             placement_warnings(cx, &crush),
             group_warnings(cx, planner),
             vote_warnings(cx),
