@@ -31,6 +31,8 @@ pub(super) struct Group {
     pub(super) all_have_primary_leases: bool,
     /// Every server of the cluster takes pieces with [lost blocks](super::lost).
     pub(super) copies_lost_blocks: bool,
+    /// Every server of the cluster reads stripe records that name a punch.
+    pub(super) records_punches: bool,
     /// The driver asks for reinstatements. That cannot depend on the version, which a starting server does not know yet.
     pub(super) reinstates: bool,
     /// Servers to which this one has no link.

@@ -148,6 +148,7 @@ impl Replica {
             primary_lease_until: Tick(u64::MAX),
             all_have_primary_leases: false,
             copies_lost_blocks: false,
+            records_punches: false,
             reinstates: false,
             payloads: lost::Payloads::default(),
             disconnected: BTreeSet::new(),
@@ -180,6 +181,7 @@ impl Replica {
     /// The cluster's [protocol version](protocol::version); without this call it is the oldest.
     pub fn set_cluster_version(&mut self, version: u16) {
         self.group.copies_lost_blocks = version >= protocol::version::LOST_BLOCKS;
+        self.group.records_punches = version >= protocol::version::COLD_SPACE;
         self.group.copy.splits_in_steps = version >= protocol::version::SPLIT_STEPS;
     }
 

@@ -251,7 +251,7 @@ impl Core {
     }
 
     pub(super) fn set_full_ratio(&self, ratio: f64) {
-        self.state().full_ratio = ratio.clamp(0.01, 1.0);
+        self.state().full_ratio = ratio.clamp(0.0, 1.0);
     }
 
     pub(super) fn space(&self) -> Space {

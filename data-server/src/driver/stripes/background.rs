@@ -56,7 +56,8 @@ async fn work(driver: &Rc<Driver>, lane: Lane, is_extra: bool) -> Result<(), Sto
             Urgency::Scrub => Job::Scrub,
             Urgency::Rebuild(_) | Urgency::Upkeep | Urgency::Move => Job::Recovery,
         };
-        let load = load(urgency);
+        let is_hurried = driver.groups.borrow().get(&pg).is_some_and(|replica| replica.is_hurried());
+        let load = if is_hurried && urgency == Urgency::Conversion { 0.0 } else { load(urgency) };
         let rest = driver.pace.borrow().rest(job, load, began.elapsed());
         sleep(rest.max(POLL_INTERVAL)).await;
         last = Some(pg);

@@ -4,12 +4,12 @@ use super::service;
 use crate::driver::Driver;
 use crate::pg::cold::{Answer, Task};
 use bytes::Bytes;
-use protocol::cold::fragment::{Refusal, Request, Response};
+use protocol::cold::fragment::{Allowance, Refusal, Request, Response};
 use protocol::identity::Role;
 use protocol::map::ClusterMap;
 use protocol::transport::Expect;
 use protocol::transport::rpc::RpcClient;
-use protocol::{DataServerId, PgId, SessionId, channel_kind};
+use protocol::{DataServerId, PgId, SessionId, channel_kind, version};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -82,12 +82,25 @@ impl Holders {
     }
 }
 
-pub(super) async fn call(driver: &Rc<Driver>, to: DataServerId, request: Request, payload: Bytes) -> Answer {
+pub(super) async fn call(
+    driver: &Rc<Driver>,
+    to: DataServerId,
+    mut request: Request,
+    payload: Bytes,
+) -> Answer {
     if to == driver.me.server {
-        return service::answer(driver.clone(), request, payload).await;
+        return service::answer(driver.clone(), Some(to), request, payload).await;
     }
     let calling = async {
         let client = driver.stripes.holders.client(driver, to).await?;
+        match &mut request {
+            _ if client.connection().version() >= version::COLD_SPACE => {}
+            Request::Put { allowance: allowance @ Allowance::Backfill, .. } => {
+                *allowance = Allowance::Ordinary
+            }
+            Request::Digest { .. } => return Err("it has to be upgraded first".to_owned()),
+            _ => {}
+        }
         let answer = timeout(CALL_TIMEOUT, client.call(&request, payload)).await;
         // A put that is still on its way must not arrive after its deletion.
         let answer = answer.inspect_err(|_| client.connection().close("a call has timed out"));

@@ -12,7 +12,7 @@ use protocol::identity::{PeerIdentity, Role};
 use protocol::replication::GroupObject;
 use protocol::transport::Channel;
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
-use protocol::{InodeId, PgId};
+use protocol::{DataServerId, InodeId, PgId};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,9 +26,8 @@ pub(crate) async fn serve(driver: Rc<Driver>, channel: Channel) {
         let driver = driver.clone();
         async move {
             match (peer.role, &request) {
-                (Role::Data, _) | (Role::Admin, Request::Unreadable { .. }) => {
-                    answer(driver, request, payload).await
-                }
+                (Role::Data, _) => answer(driver, Some(DataServerId(peer.id)), request, payload).await,
+                (Role::Admin, Request::Unreadable { .. }) => answer(driver, None, request, payload).await,
                 _ => (Err(Refusal::Invalid("only data servers handle fragments".into())), Bytes::new()),
             }
         }
@@ -38,7 +37,12 @@ pub(crate) async fn serve(driver: Rc<Driver>, channel: Channel) {
     }
 }
 
-pub(super) async fn answer(driver: Rc<Driver>, request: Request, payload: Bytes) -> Answer {
+pub(super) async fn answer(
+    driver: Rc<Driver>,
+    asker: Option<DataServerId>,
+    request: Request,
+    payload: Bytes,
+) -> Answer {
     let pg = match &request {
         Request::Orphans { pg, fragments } => {
             join_all(fragments.iter().take(NAMED_MAX).map(|(_, chunk)| warm_record(&driver, *pg, *chunk)))
@@ -61,7 +65,7 @@ pub(super) async fn answer(driver: Rc<Driver>, request: Request, payload: Bytes)
         }
     };
     let mut response = Err(Refusal::Unavailable("this server does not have the group".into()));
-    driver.step(pg, |replica, cx| response = replica.answer_cold(cx, &request));
+    driver.step(pg, |replica, cx| response = replica.answer_cold(cx, asker, &request));
     (response, Bytes::new())
 }
 
@@ -73,8 +77,10 @@ async fn as_holder(driver: &Driver, request: Request, payload: Bytes) -> Result<
             .await;
     }
     let (store, own, began) = (driver.store.clone(), driver.me.store, Instant::now());
-    let (is_slow, bytes) =
-        (matches!(request, Request::Verify { .. } | Request::Salvage { .. }), payload.len());
+    let (is_slow, bytes) = (
+        matches!(request, Request::Verify { .. } | Request::Salvage { .. } | Request::Digest { .. }),
+        payload.len(),
+    );
     let serve = move || holder::serve(&mut Access::new(&store), (own, store.space()), &request, &payload);
     if is_slow {
         let served = tokio::task::spawn_blocking(serve).await;

@@ -102,6 +102,9 @@ fn stored_stripes_keep_their_format() {
     let record = Record { stripes: (0..64).map(stripe).collect(), ..Record::default() };
     let encoded = record.encode();
     assert_eq!((encoded.len(), crc32c(&encoded)), (26_833, 2_517_868_320));
+    let punched = Record { punch: Some(4096..12_288), ..record.clone() };
+    assert_eq!(punched.encode(), [&[2], &encoded[1..], &[0x80, 0x20, 0x80, 0x60]].concat());
+    assert_eq!(Record::decode(&punched.encode()), Some(punched));
     assert_eq!(Record::decode(&encoded), Some(record));
     assert_eq!(Record::decode(&encoded[..encoded.len() - 1]), None);
 }

@@ -68,6 +68,9 @@ pub(crate) fn serve(
         Request::Put { allowance, .. } if store.room() == Room::Full && !has_reserve(space, allowance) => {
             Err(Refusal::Full)
         }
+        Request::Put { allowance: Allowance::Backfill, .. } if store.room() != Room::Plenty => {
+            Err(Refusal::Full)
+        }
         Request::Put { pool, id, chunk, crc, allowance, .. } if payload.len() <= BYTES_MAX as usize => {
             let value = postcard::to_stdvec(&chunk).expect("encoding into memory does not fail").into();
             let ops = vec![
@@ -81,8 +84,8 @@ pub(crate) fn serve(
                 },
                 Op::PutMeta { key: meta_key(pool, &id), value },
             ];
-            let submitted =
-                store.submit(Transaction { ops, use_reserve: allowance != Allowance::Ordinary })?;
+            let use_reserve = matches!(allowance, Allowance::FreesHere | Allowance::FreesElsewhere);
+            let submitted = store.submit(Transaction { ops, use_reserve })?;
             return Ok(((Ok(Reply::Done), Bytes::new()), Some(submitted.ticket)));
         }
         Request::Read { pool, id, ref bytes } if bytes.end <= BYTES_MAX => {
@@ -97,6 +100,10 @@ pub(crate) fn serve(
         Request::Verify { pool, ref fragments } if fragments.len() <= NAMED_MAX => {
             let found = fragments.iter().map(|(id, crc)| verify(store, key(pool, *id), *crc));
             Ok(Reply::Verified(found.collect::<Result<_, _>>()?))
+        }
+        Request::Digest { pool, id } => {
+            let piece = store.read(key(pool, id), 0, BYTES_MAX as usize)?;
+            piece.map(|piece| Reply::Digest(piece.data.len() as u32, piece.crc)).ok_or(Refusal::Damaged)
         }
         Request::Salvage { pool, id, ref bytes } if bytes.end <= BYTES_MAX => {
             let (data, damage) = salvage(store, key(pool, id), bytes)?;

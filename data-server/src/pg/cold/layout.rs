@@ -3,11 +3,13 @@
 use super::record::{Fragment, Place, Record, Stripe};
 use super::{codec, total};
 use crush::CrushMap;
+use protocol::cold::fragment::FragmentId;
 use protocol::cold::{Code, Disks, Domain, Fullness, Orders, Policy, Tally};
 use protocol::map::ClusterMap;
 use protocol::replication::GroupObject;
+use protocol::space::Form;
 use protocol::{DataServerId, PoolId, SessionId, StoreUuid};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +40,8 @@ pub(crate) struct Layout {
     pub(in crate::pg) size: u32,
     pub(in crate::pg) servers: BTreeMap<DataServerId, Server>,
     pub(in crate::pg) disks: Disks,
+    /// The disks on which conversion frees more than it stores.
+    pub(in crate::pg) gaining: BTreeSet<DataServerId>,
 }
 
 impl Layout {
@@ -51,9 +55,10 @@ impl Layout {
             servers.insert(*id, Server { store: info.store, session, is_in: info.reweight > 0, fullness });
         }
         let class = policy.as_ref().and_then(|policy| policy.class.as_deref());
-        let disks =
-            Disks::new(crush, pool.rule, class, |id| servers.get(&id).is_some_and(|server| server.is_in));
-        Some(Self { policy, size: pool.size, servers, disks })
+        let is_in = |id| servers.get(&id).is_some_and(|server: &Server| server.is_in);
+        let disks = Disks::new(crush, pool.rule, class, is_in);
+        let gaining = Form::new(crush, pool, policy.as_ref(), is_in).gaining();
+        Some(Self { policy, size: pool.size, servers, disks, gaining })
     }
 
     /// The code of new stripes, and their policy.
@@ -75,6 +80,42 @@ impl Layout {
         if fragment.is_damaged() { Presence::Gone } else { self.presence(&fragment.place) }
     }
 
+    /// The place of a fragment on the present store of a server that is up.
+    pub(in crate::pg) fn place(&self, server: DataServerId, id: FragmentId) -> Option<Place> {
+        let store = self.servers.get(&server).filter(|server| server.session.is_some())?.store;
+        Some(Place { id, server, store })
+    }
+
+    pub(in crate::pg) fn fullness(&self, server: DataServerId) -> Fullness {
+        self.servers.get(&server).map(|server| server.fullness).unwrap_or_default()
+    }
+
+    /// Whether a stripe lacks a fragment. Any other fragment of the chunk may then be a copy of that one.
+    pub(in crate::pg) fn is_short(&self, record: &Record) -> bool {
+        record.fragments().any(|fragment| self.state(fragment) != Presence::Up)
+    }
+
+    /// Exchanges a loose fragment for a lacking one of the same length and checksum, which it returns.
+    pub(in crate::pg) fn adopt(
+        &self,
+        record: &mut Record,
+        place: Place,
+        (length, crc): (u32, u32),
+    ) -> Option<Fragment> {
+        // A second copy on one disk protects nothing.
+        let is_twin = |one: &Fragment| {
+            (one.crc, one.place.server) == (crc, place.server) && self.state(one) == Presence::Up
+        };
+        let stripes = record.stripes.values_mut();
+        let lacking = stripes
+            .filter(|stripe| stripe.fragment_bytes == length && !stripe.fragments.iter().any(is_twin))
+            .flat_map(|stripe| &mut stripe.fragments)
+            .filter(|one| one.crc == crc && self.state(one) != Presence::Up)
+            .min_by_key(|one| self.state(one) == Presence::Down)?;
+        *record.loose.iter_mut().find(|loose| **loose == place)? = lacking.place;
+        Some(std::mem::replace(lacking, Fragment { place, crc, damage: Vec::new() }))
+    }
+
     pub(in crate::pg) fn accepts(&self, place: &Place) -> bool {
         self.presence(place) == Presence::Up && self.disks.is_eligible(place.server)
     }
@@ -83,6 +124,11 @@ impl Layout {
     pub(in crate::pg) fn spare(&self, stripe: &Stripe) -> Option<u8> {
         (stripe.intact(&(0..stripe.fragment_bytes), |place| self.presence(place) == Presence::Up) as u8)
             .checked_sub(stripe.code.k)
+    }
+
+    /// Whether rebuilding this fragment gives the stripe its only spare one. That may pass the backfill limit.
+    pub(in crate::pg) fn is_critical(&self, stripe: &Stripe, index: usize) -> bool {
+        self.spare(stripe) == Some(0) && self.state(&stripe.fragments[index]) != Presence::Up
     }
 
     pub(in crate::pg) fn is_lost(&self, stripe: &Stripe) -> bool {
@@ -122,9 +168,9 @@ impl Layout {
     }
 
     /// Those that are up and at most so full, the emptiest class first.
-    fn takers(&self, ranked: &[DataServerId], most: Fullness) -> Vec<DataServerId> {
+    fn takers(&self, ranked: &[DataServerId], most: impl Fn(DataServerId) -> Fullness) -> Vec<DataServerId> {
         let takes =
-            |id: &DataServerId| self.servers[id].session.is_some() && self.servers[id].fullness <= most;
+            |id: &DataServerId| self.servers[id].session.is_some() && self.servers[id].fullness <= most(*id);
         let mut takers: Vec<_> = ranked.iter().copied().filter(takes).collect();
         takers.sort_by_key(|id| self.servers[id].fullness);
         takers
@@ -142,6 +188,8 @@ pub(in crate::pg) struct Placer {
     pub(in crate::pg) layout: Rc<Layout>,
     /// The servers that rank first: for compression alone, the group's members. `None` until the group has settled on some.
     pub(in crate::pg) preferred: Option<Vec<DataServerId>>,
+    /// The servers that have refused a fragment of the running job, or have not answered.
+    pub(in crate::pg) avoided: Vec<DataServerId>,
 }
 
 impl PartialEq for Placer {
@@ -162,22 +210,20 @@ impl Placer {
         let hash =
             crush::hash::hash4(chunk.inode.0 as u32, (chunk.inode.0 >> 32) as u32, chunk.chunk, segment);
         let mut ranked = self.layout.disks.ranked(hash);
+        ranked.retain(|server| !self.avoided.contains(server));
         ranked.sort_by_key(|server| !self.preferred.iter().flatten().any(|first| first == server));
         ranked
     }
 
-    /// The holders of a new stripe. Only one that frees space may use disks that are nearly full.
+    /// The holders of a new stripe. `most` is how full each may be.
     pub(in crate::pg) fn place(
         &self,
         chunk: GroupObject,
         segment: u32,
-        frees_space: bool,
+        most: impl Fn(DataServerId) -> Fullness,
     ) -> Option<Vec<DataServerId>> {
         let (code, policy) = self.layout.wanted()?;
-        let takers = self.layout.takers(
-            &self.ranked(chunk, segment),
-            if frees_space { Fullness::Full } else { Fullness::Plenty },
-        );
+        let takers = self.layout.takers(&self.ranked(chunk, segment), most);
         Some(self.layout.disks.choose(&takers, code, policy.per_domain))
             .filter(|chosen| chosen.len() == code.width())
     }
@@ -202,8 +248,11 @@ impl Placer {
         stripe: &Stripe,
     ) -> Vec<(usize, DataServerId)> {
         let (layout, ranked, mut moves) = (&self.layout, self.ranked(chunk, segment), Vec::new());
-        let (takers, limit, mut seats) =
-            (layout.takers(&ranked, Fullness::NearlyFull), layout.per_domain(stripe), self.seats(stripe));
+        let (takers, limit, mut seats) = (
+            layout.takers(&ranked, |_| Fullness::BackfillFull),
+            layout.per_domain(stripe),
+            self.seats(stripe),
+        );
         let is_up = |index: usize| layout.state(&stripe.fragments[index]) == Presence::Up;
         let mut order =
             Vec::from_iter((0..seats.len()).filter(|index| is_up(*index) || layout.spare(stripe).is_some()));
@@ -214,25 +263,33 @@ impl Placer {
             if !must_go && self.is_well_placed(stripe, &seats, index) {
                 continue;
             }
-            let find = |limit| {
-                takers.iter().copied().find(|server| layout.disks.fits(*server, others(&seats, index), limit))
+            let find = |limit, most| {
+                let mut roomy = takers.iter().copied().filter(|server| layout.fullness(*server) <= most);
+                roomy.find(|server| layout.disks.fits(*server, others(&seats, index), limit))
             };
             // Even a full disk can exchange a damaged fragment.
             let fragment = &stripe.fragments[index];
-            let in_place = seats[index].filter(|_| fragment.is_damaged() && layout.accepts(&fragment.place));
+            let in_place = seats[index].filter(|own| {
+                fragment.is_damaged() && layout.accepts(&fragment.place) && !self.avoided.contains(own)
+            });
             // The stripe still survives the loss of a domain with `m` fragments.
-            if let Some(server) =
-                find(limit).or(in_place).or_else(|| find(stripe.code.m).filter(|_| must_go && stripe.k() > 1))
-            {
+            let widest = if must_go && stripe.k() > 1 { stripe.code.m } else { limit };
+            let is_critical = moves.is_empty() && layout.is_critical(stripe, index);
+            let found = (find(limit, Fullness::NearlyFull).or(in_place))
+                .or_else(|| find(widest, Fullness::NearlyFull))
+                .or_else(|| find(widest, Fullness::BackfillFull).filter(|_| is_critical));
+            if let Some(server) = found {
                 seats[index] = Some(server);
                 moves.push((index, server));
             }
         }
-        let is_settled =
-            moves.is_empty() && layout.spare(stripe) == Some(stripe.code.m) && self.preferred.is_some();
+        let is_settled = moves.is_empty()
+            && layout.spare(stripe) == Some(stripe.code.m)
+            && self.preferred.is_some()
+            && self.avoided.is_empty();
         if is_settled && layout.wanted().is_some_and(|(code, _)| code == stripe.code) {
             let ideal = layout.disks.choose(&ranked, stripe.code, limit);
-            for server in layout.takers(&ideal, Fullness::Plenty) {
+            for server in layout.takers(&ideal, |_| Fullness::Plenty) {
                 let yields = |index: &usize| {
                     seats[*index].is_some_and(|own| !ideal.contains(&own))
                         && layout.disks.fits(server, others(&seats, *index), limit)

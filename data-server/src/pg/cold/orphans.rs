@@ -1,6 +1,7 @@
 //! A holder's search for fragments that no record names: their deletion or their job was cut short.
 //!
-//! Only a primary's answer or the removal of the pool makes a fragment an orphan. Any other outcome keeps it.
+//! Only a primary's answer or the removal of the pool makes a fragment an orphan. Any other outcome keeps it. While a stripe
+//! of its chunk is short, the primary records it as loose instead, and sees whether it is a lacking one.
 
 use super::holder::{self, Held};
 use crate::pg::types::{PgStore, Tick};

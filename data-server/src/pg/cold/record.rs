@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 const FORMAT: u8 = 1;
+/// The range of [`Record::punch`] follows the record.
+const FORMAT_WITH_PUNCH: u8 = 2;
 /// The inode numbers of records. Each is its file's plus the first of these.
 pub(crate) const RECORDS: Range<u64> = crate::store::STRIPE_RECORDS;
 
@@ -146,16 +148,25 @@ pub(in crate::pg) struct Record {
     pub(in crate::pg) skipped: BTreeMap<u32, u64>,
     /// Freeing a segment gives the chunk this version, and leaves it cold.
     pub(in crate::pg) cold_version: u64,
+    /// Bytes that leave the covers as soon as their first block, which is stored, becomes a hole. So a client's punch is one
+    /// operation on the chunk, and needs no replicas of the rest.
+    #[serde(skip)]
+    pub(in crate::pg) punch: Option<Range<u32>>,
 }
 
 impl Record {
     /// `None` unless all of it is understood. No bytes are an empty record.
     pub(in crate::pg) fn decode(bytes: &[u8]) -> Option<Self> {
-        if bytes.is_empty() {
-            return Some(Self::default());
-        }
-        let (record, rest) = postcard::take_from_bytes::<Self>(bytes.strip_prefix(&[FORMAT])?).ok()?;
-        rest.is_empty().then_some(record)
+        let Some((format, body)) = bytes.split_first() else { return Some(Self::default()) };
+        let (record, rest) = postcard::take_from_bytes::<Self>(body).ok()?;
+        let (punch, rest) = match *format {
+            FORMAT => (None, rest),
+            FORMAT_WITH_PUNCH => {
+                postcard::take_from_bytes(rest).ok().map(|(punch, rest)| (Some(punch), rest))?
+            }
+            _ => return None,
+        };
+        rest.is_empty().then_some(Self { punch, ..record })
     }
 
     pub(in crate::pg) fn encode(&self) -> Bytes {
@@ -166,7 +177,11 @@ impl Record {
             self.fragments().all(|named| !self.loose.contains(&named.place)),
             "no needed fragment is loose"
         );
-        postcard::to_extend(self, vec![FORMAT]).expect("encoding into memory does not fail").into()
+        let encoded = match &self.punch {
+            None => postcard::to_extend(self, vec![FORMAT]),
+            Some(punch) => postcard::to_extend(&(self, punch), vec![FORMAT_WITH_PUNCH]),
+        };
+        encoded.expect("encoding into memory does not fail").into()
     }
 
     pub(in crate::pg) fn fragments(&self) -> impl Iterator<Item = &Fragment> {

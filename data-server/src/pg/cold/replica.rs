@@ -4,6 +4,7 @@ use super::Shared;
 use crate::pg::primary::cold::{self, Turn};
 use crate::pg::types::{Context, Tick};
 use crate::pg::{Replica, Role};
+use protocol::DataServerId;
 use protocol::cold::PoolReport;
 use protocol::cold::fragment::{Refusal, Request, Response};
 use protocol::data::DataError;
@@ -67,6 +68,11 @@ impl Replica {
         matches!(&self.role, Role::Primary(primary) if primary.cold.is_busy_in(lane))
     }
 
+    /// Whether its conversion gets all the time, because a member is nearly full.
+    pub(crate) fn is_hurried(&self) -> bool {
+        matches!(&self.role, Role::Primary(primary) if primary.cold.is_hurried)
+    }
+
     /// A task of this group has ended.
     pub(crate) fn handle_cold(&mut self, cx: &mut Context<'_>) {
         self.as_primary(cx, |turn| turn.p.advance(turn.g, turn.cx));
@@ -89,9 +95,14 @@ impl Replica {
         }
     }
 
-    /// Answers a request about orphans or unreadable chunks.
-    pub(crate) fn answer_cold(&mut self, cx: &mut Context<'_>, request: &Request) -> Response {
-        let answer = self.as_primary(cx, |turn| cold::answer(turn, request));
+    /// Answers a request about orphans or unreadable chunks. `asker` is `None` for an administrator.
+    pub(crate) fn answer_cold(
+        &mut self,
+        cx: &mut Context<'_>,
+        asker: Option<DataServerId>,
+        request: &Request,
+    ) -> Response {
+        let answer = self.as_primary(cx, |turn| cold::answer(turn, asker, request));
         answer.unwrap_or_else(|| Err(Refusal::Unavailable("this server is not the primary".into())))
     }
 

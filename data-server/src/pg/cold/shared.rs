@@ -3,6 +3,7 @@
 use super::{Geometry, Layout};
 use crate::pg::types::Tick;
 use bytes::Bytes;
+use protocol::cold::Fullness;
 use protocol::cold::fragment::{Request, Response};
 use protocol::{DataServerId, PoolId};
 use std::cell::RefCell;
@@ -34,6 +35,10 @@ impl<T> Slot<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
+    pub(in crate::pg) fn peek<V>(&self, look: impl FnOnce(&T) -> V) -> Option<V> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(look)
+    }
+
     pub(in crate::pg) fn take(&self) -> Option<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -60,6 +65,8 @@ struct State {
     tasks: VecDeque<Task>,
     /// Holders that were slow or silent. Reads prefer others until then.
     avoided: BTreeMap<DataServerId, Tick>,
+    /// Since when each of these servers has been full, with no write accepted and no replica freed there.
+    full_since: BTreeMap<DataServerId, Tick>,
     fetched_bytes: usize,
     trim_permit: Weak<()>,
 }
@@ -87,8 +94,13 @@ impl Shared {
         let keep = |(pool, new)| {
             (pool, self.layout(pool).filter(|old| **old == new).unwrap_or_else(|| Rc::new(new)))
         };
-        let layouts = layouts.into_iter().map(keep).collect();
-        self.0.borrow_mut().layouts = layouts;
+        let layouts: BTreeMap<_, _> = layouts.into_iter().map(keep).collect();
+        let state = &mut *self.0.borrow_mut();
+        if state.layouts != layouts {
+            let is_full = |server| layouts.values().any(|layout| layout.fullness(server) == Fullness::Full);
+            state.full_since.retain(|server, _| is_full(*server));
+        }
+        state.layouts = layouts;
     }
 
     pub(crate) fn layout(&self, pool: PoolId) -> Option<Rc<Layout>> {
@@ -124,6 +136,17 @@ impl Shared {
 
     pub(super) fn avoids(&self, server: DataServerId, now: Tick) -> bool {
         self.0.borrow().avoided.get(&server).is_some_and(|until| now < *until)
+    }
+
+    /// Notes that a server is full, and returns since when it has been.
+    pub(in crate::pg) fn note_full(&self, server: DataServerId, now: Tick) -> Tick {
+        *self.0.borrow_mut().full_since.entry(server).or_insert(now)
+    }
+
+    /// These servers had room for a write, or have freed a replica.
+    pub(in crate::pg) fn note_room(&self, servers: impl Iterator<Item = DataServerId>) {
+        let full_since = &mut self.0.borrow_mut().full_since;
+        servers.for_each(|server| _ = full_since.remove(&server));
     }
 
     /// There is one, which is free again when it is dropped.

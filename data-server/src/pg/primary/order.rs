@@ -87,6 +87,17 @@ impl Primary {
             Ok(()) => Attempt::Done,
             Err(Verdict::Wait) if (g.copy.head(), request.next_chunk) != before => Attempt::Begun(request),
             Err(Verdict::Wait) => Attempt::Later(request),
+            Err(Verdict::Refuse(DataError::Full))
+                if matches!(changed(&request.body), Some(Unit::Object(_)))
+                    && cold::expects_room(self, g, cx) =>
+            {
+                refuse(
+                    g,
+                    request.token,
+                    DataError::Unavailable("it waits for conversion to free space".to_owned()),
+                );
+                Attempt::Done
+            }
             Err(Verdict::Refuse(error)) => {
                 refuse(g, request.token, error);
                 Attempt::Done
@@ -362,6 +373,9 @@ impl Primary {
             cut.zip(info).map_or(0, |(cut, info)| info.allocated_bytes.saturating_sub(kept(cut)) as i64);
         let asked = Asked { request: Some(request), grows, forgotten: forgotten + coded, token: Some(token) };
         let allocated = self.order(g, cx, asked, op, bytes.unwrap_or_default())?;
+        if allocated > 0 {
+            cold::note_room(g);
+        }
         if !creates_nothing {
             g.stats.changed(object, info, allocated);
         }

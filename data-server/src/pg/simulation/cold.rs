@@ -1,5 +1,9 @@
 //! Worlds whose pool codes every chunk at once, while clients and snapshots use them. `world/cold/checks.rs` has the invariants.
 
+mod filling;
+mod returning;
+mod space;
+
 use super::snapshots::{end, file, go_on, verify};
 use super::store::Spoil;
 use super::world::{CHUNK, Faults, PG, World, policy};
@@ -88,6 +92,9 @@ fn busy(seed: u64, faults: Faults) -> World {
     ];
     world.begin_cold(hosts, choices[(seed % 7 % 3) as usize].clone());
     world.cold().choices = choices;
+    if seed % 11 == 10 {
+        world.cluster_version = protocol::version::COLD_SPACE - 1;
+    }
     world.begin_snapshots();
     file(&mut world).may_be_coded = true;
     world
@@ -132,6 +139,7 @@ fn clients_and_snapshots_notice_no_coding_through_faults() {
         "bytes were promoted",
         "a write has cut a coded chunk",
         "an orphan was swept",
+        "a punch was recorded",
     ] {
         assert_happened(all.get(what).copied().unwrap_or(0), what);
     }
@@ -172,19 +180,21 @@ fn contents(inode: u64) -> Vec<u8> {
     vec![inode as u8; CHUNK as usize - inode as usize % 7]
 }
 
-/// Whatever it gets has the right bytes.
-fn read(world: &mut World, seed: u64, inode: u64) -> Result<(), DataError> {
+fn read_checksum(world: &mut World, seed: u64, inode: u64, length: u32) -> Result<u32, DataError> {
     until(world, seed, "a takeover", World::primary_is_quiet);
-    let mut response = world.read_first(primary(world), inode, CHUNK, ReadFloor::default());
+    let mut response = world.read_first(primary(world), inode, length, ReadFloor::default());
     if response == Err(DataError::Overloaded) {
         until(world, seed, "a read", World::has_late_answer);
         response = world.late_answer().expect("it has come");
     }
-    let reply = response?;
-    assert!(
-        matches!(reply, DataReply::Data { crc, .. } if crc == crc32c(&contents(inode))),
-        "seed {seed}: wrong bytes in {inode}"
-    );
+    let DataReply::Data { crc, .. } = response? else { panic!("seed {seed}: a read got no data") };
+    Ok(crc)
+}
+
+/// Whatever it gets has the right bytes.
+fn read(world: &mut World, seed: u64, inode: u64) -> Result<(), DataError> {
+    let crc = read_checksum(world, seed, inode, CHUNK)?;
+    assert_eq!(crc, crc32c(&contents(inode)), "seed {seed}: wrong bytes in {inode}");
     Ok(())
 }
 

@@ -6,16 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use protocol::meta::FullRatios;
 use protocol::replication::Room;
 
 use crate::pg::types::PgStore;
 use crate::store::{
-    BLOCK_BYTES, Digest, LostBlock, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, StoreError,
-    Submitted, Ticket, Transaction,
+    BLOCK_BYTES, Digest, FRAGMENT_SEED, LostBlock, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress,
+    STRIPE_RECORDS, StoreError, Submitted, Ticket, Transaction,
 };
 
 /// The size of holes in a store that has them. Checksums and damage keep their real size.
 pub(super) const HOLE_BYTES: usize = 8;
+/// Far apart, since a store with a capacity holds few objects.
+pub(super) const RATIOS: FullRatios = FullRatios { nearfull: 6000, full: 8000 };
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SimObject {
@@ -71,6 +74,8 @@ pub(super) struct SimStore {
     warm: BTreeSet<ObjectKey>,
     /// When it is full, ordinary writes are refused.
     pub(super) room: Room,
+    /// With a capacity, the room follows from the used bytes instead.
+    pub(super) capacity: Option<u64>,
     /// The disk fails for good with this transaction.
     pub(super) fails_at: Option<u64>,
     /// So many of the next writes get lost or end up in another object's place, chosen by the first number.
@@ -85,6 +90,13 @@ impl SimStore {
 
     pub(super) fn durable_objects(&self) -> &BTreeMap<ObjectKey, SimObject> {
         &self.durable_state.objects
+    }
+
+    /// The bytes of chunks and fragments. Stripe records do not count, as they are not scaled down with the rest.
+    pub(super) fn used(&self) -> u64 {
+        let is_record =
+            |key: &ObjectKey| key.pg as u32 != FRAGMENT_SEED && STRIPE_RECORDS.contains(&key.inode);
+        self.now.objects.iter().filter(|(key, _)| !is_record(key)).map(|(_, one)| one.allocated_bytes()).sum()
     }
 
     /// Transactions submitted so far.
@@ -422,7 +434,7 @@ impl PgStore for SimStore {
             return Err(StoreError::Failed("the disk gave up".to_owned()));
         }
         let takes_space = transaction.ops.iter().any(|op| matches!(op, Op::Write { .. }));
-        if self.room == Room::Full && takes_space && !transaction.use_reserve {
+        if self.room() == Room::Full && takes_space && !transaction.use_reserve {
             return Err(StoreError::Full { needed: 1, used: 1, capacity: 1 });
         }
         let total = |state: &State| state.objects.values().map(|o| o.allocated_bytes() as i64).sum::<i64>();
@@ -529,7 +541,12 @@ impl PgStore for SimStore {
     }
 
     fn room(&self) -> Room {
-        self.room
+        match self.capacity.map(|capacity| (self.used(), capacity)) {
+            None => self.room,
+            Some((used, capacity)) if used >= RATIOS.full_at(capacity) => Room::Full,
+            Some((used, capacity)) if used >= RATIOS.backfill_until(capacity) => Room::Little,
+            Some(_) => Room::Plenty,
+        }
     }
 }
 

@@ -76,12 +76,31 @@ impl Chunk {
     /// The parts of these bytes that are read from stripes, in order.
     pub(super) fn coded(&self, bytes: &Range<u32>) -> Vec<(Range<u32>, &Stripe)> {
         let (within, mut parts) = (bytes.start..bytes.end.min(self.size()), Vec::new());
+        let punched = self.punched();
+        let sides = [0..punched.start, punched.end..ALL.end].map(|side| overlap(&side, &within));
         for stripe in self.record.stripes.values() {
-            for covered in stripe.cover.iter().filter_map(|range| overlap(range, &within)) {
+            let covered = stripe
+                .cover
+                .iter()
+                .flat_map(|range| sides.iter().flatten().filter_map(|side| overlap(range, side)));
+            for covered in covered {
                 parts.extend(self.stored.gaps(&covered).map(|hole| (hole, stripe)));
             }
         }
         parts
+    }
+
+    /// The record's punch, if it has happened.
+    fn punched(&self) -> Range<u32> {
+        self.record.punch.clone().filter(|bytes| !self.stored.contains(&bytes.start)).unwrap_or_default()
+    }
+
+    /// The record without the bytes that a cut or a punch has taken since it was written.
+    pub(super) fn clipped(&self) -> Record {
+        let mut record = Record { punch: None, ..self.record.clone() };
+        record.uncover(self.size()..ALL.end);
+        record.uncover(self.punched());
+        record
     }
 
     fn coded_blocks(&self, bytes: &Range<u32>) -> impl Iterator<Item = Range<u32>> {

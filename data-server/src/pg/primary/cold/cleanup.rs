@@ -1,22 +1,28 @@
 //! Ends the stripes that supply nothing, and deletes loose fragments. Several chunks share one sync.
+//!
+//! While a stripe of its chunk is short, a loose fragment is read first. If it is a lacking one, it is adopted instead.
 
 use super::job::edit;
 use super::plan::{disposable, tidied};
 use super::{Turn, unavailable, wait_unless};
-use crate::pg::cold::{Answer, Place, Presence, Slot, record_of};
+use crate::pg::cold::{Answer, Layout, Place, Presence, Slot, record_of};
 use crate::pg::primary::order::{Judged, trouble};
 use bytes::Bytes;
 use protocol::DataServerId;
-use protocol::cold::fragment::{FragmentId, Request};
+use protocol::cold::fragment::{FragmentId, Refusal, Reply, Request};
 use protocol::replication::GroupObject;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 pub(super) const CHUNKS_MAX: usize = 32;
+/// Fragments that holders read for one cleanup. The next one takes those that are left.
+const CANDIDATES_MAX: usize = if cfg!(test) { 2 } else { 16 };
 
 #[derive(Debug)]
 enum Stage {
     /// So many chunks are done.
     Tidy(usize),
+    Adopt,
     Sync(u64),
     Delete(Vec<(DataServerId, Slot<Answer>)>),
     Forget,
@@ -26,14 +32,21 @@ enum Stage {
 pub(super) struct Cleanup {
     pub(super) chunks: Vec<GroupObject>,
     stage: Stage,
+    /// The layout by which it has judged the stripes.
+    layout: Rc<Layout>,
+    /// The chunks that still have stripes.
+    striped: BTreeSet<GroupObject>,
+    /// Loose fragments of short stripes, whose holders were asked for their digests.
+    candidates: Vec<(GroupObject, Place, Slot<Answer>)>,
     /// Fragments that became loose before the sync.
-    doomed: Vec<(GroupObject, Vec<Place>)>,
+    doomed: BTreeMap<GroupObject, Vec<Place>>,
     failed: BTreeSet<DataServerId>,
 }
 
 impl Cleanup {
-    pub(super) fn new(chunks: Vec<GroupObject>) -> Self {
-        Self { chunks, stage: Stage::Tidy(0), doomed: Vec::new(), failed: BTreeSet::new() }
+    pub(super) fn new(chunks: Vec<GroupObject>, layout: Rc<Layout>) -> Self {
+        let (striped, candidates, doomed, failed) = Default::default();
+        Self { chunks, stage: Stage::Tidy(0), layout, striped, candidates, doomed, failed }
     }
 
     pub(super) fn step(&mut self, t: &mut Turn<'_, '_>) -> Judged<()> {
@@ -44,8 +57,10 @@ impl Cleanup {
                     self.tidy(t, self.chunks[done])?;
                     Stage::Tidy(done + 1)
                 }
-                Stage::Tidy(_) if self.doomed.is_empty() => Stage::Forget,
-                Stage::Tidy(_) => Stage::Sync(t.g.copy.head().sequence),
+                Stage::Tidy(_) => Stage::Adopt,
+                Stage::Adopt if !self.candidates.is_empty() => self.adopt(t).map(|()| Stage::Adopt)?,
+                Stage::Adopt if self.doomed.is_empty() => Stage::Forget,
+                Stage::Adopt => Stage::Sync(t.g.copy.head().sequence),
                 Stage::Sync(upto) => {
                     t.settle(upto)?;
                     Stage::Delete(self.delete(t))
@@ -55,7 +70,7 @@ impl Cleanup {
                     let failed = answers
                         .iter()
                         .filter(|(_, answer)| answer.take().is_none_or(|(response, _)| response.is_err()));
-                    self.failed = failed.map(|(server, _)| *server).collect();
+                    self.failed.extend(failed.map(|(server, _)| *server));
                     Stage::Forget
                 }
                 Stage::Forget => return self.forget(t),
@@ -64,12 +79,18 @@ impl Cleanup {
     }
 
     fn tidy(&mut self, t: &mut Turn<'_, '_>, object: GroupObject) -> Judged<()> {
-        let layout = t.placer().layout;
         if let Some(mut chunk) = t.load(object)? {
-            let record = tidied(&chunk, &layout);
+            let (record, layout) = (tidied(&chunk, &self.layout), &self.layout);
             t.store(&mut chunk, record)?;
-            let doomed: Vec<Place> = disposable(&chunk.record, &layout).copied().collect();
-            self.doomed.extend((!doomed.is_empty()).then_some((object, doomed)));
+            self.striped.extend((!chunk.record.stripes.is_empty()).then_some(object));
+            for place in disposable(&chunk.record, layout).copied() {
+                if !layout.is_short(&chunk.record) || layout.presence(&place) != Presence::Up {
+                    self.doomed.entry(object).or_default().push(place);
+                } else if self.candidates.len() < CANDIDATES_MAX {
+                    let request = Request::Digest { pool: t.g.copy.pg.pool, id: place.id };
+                    self.candidates.push((object, place, t.g.cold.call(place.server, request, Bytes::new())));
+                }
+            }
         } else if t.p.info_of(t.g, t.cx, object)?.is_none_or(|info| info.size == 0) {
             // The record is unreadable and covers nothing. Its holders' sweeps find its fragments.
             t.p.cut_own(t.g, t.cx, record_of(object), 0)?;
@@ -78,15 +99,35 @@ impl Cleanup {
         Ok(())
     }
 
-    fn delete(&self, t: &Turn<'_, '_>) -> Vec<(DataServerId, Slot<Answer>)> {
+    /// Adopts the last candidate, or dooms it.
+    fn adopt(&mut self, t: &mut Turn<'_, '_>) -> Judged<()> {
+        let (object, place, answer) = self.candidates.last().expect("one is left");
+        wait_unless(answer.is_filled())?;
+        let (mut chunk, mut replaced) = (t.chunk(*object)?, None);
+        let mut record = chunk.record.clone();
+        match answer.peek(|(response, _)| response.clone()) {
+            Some(Ok(Reply::Digest(length, crc))) => {
+                replaced = self.layout.adopt(&mut record, *place, (length, crc))
+            }
+            Some(Err(Refusal::Damaged)) => {}
+            _ => _ = self.failed.insert(place.server),
+        }
+        t.store(&mut chunk, record)?;
+        if let Some(replaced) = replaced {
+            t.count_repairs(replaced.is_damaged().into());
+        } else if !self.failed.contains(&place.server) {
+            self.doomed.entry(*object).or_default().push(*place);
+        }
+        self.candidates.pop();
+        Ok(())
+    }
+
+    fn delete(&mut self, t: &Turn<'_, '_>) -> Vec<(DataServerId, Slot<Answer>)> {
         let (layout, pool, mut ids) =
             (t.placer().layout, t.g.copy.pg.pool, BTreeMap::<_, Vec<FragmentId>>::new());
-        for place in self
-            .doomed
-            .iter()
-            .flat_map(|(_, places)| places)
-            .filter(|place| layout.presence(place) == Presence::Up)
-        {
+        // Stripes may have become short meanwhile, and holders may have returned.
+        self.doomed.retain(|chunk, _| Rc::ptr_eq(&layout, &self.layout) || !self.striped.contains(chunk));
+        for place in self.doomed.values().flatten().filter(|place| layout.presence(place) == Presence::Up) {
             ids.entry(place.server).or_default().push(place.id);
         }
         ids.into_iter()
@@ -95,11 +136,11 @@ impl Cleanup {
     }
 
     fn forget(&mut self, t: &mut Turn<'_, '_>) -> Judged<()> {
-        while let Some((object, places)) = self.doomed.last() {
+        while let Some((object, places)) = self.doomed.last_key_value() {
             edit(t, *object, |record| {
                 record.loose.retain(|place| !places.contains(place) || self.failed.contains(&place.server))
             })?;
-            self.doomed.pop();
+            self.doomed.pop_last();
         }
         // An operation can delete only all records of a file.
         for record in BTreeMap::from_iter(self.chunks.iter().map(|chunk| (chunk.inode, record_of(*chunk))))

@@ -6,12 +6,12 @@
 //! 4. Adopt them in the record, in which the replaced ones become loose.
 //! 5. For a new stripe, free the replicas if no client has changed them.
 
-use super::chunk::{ALL, Chunk};
+use super::chunk::Chunk;
 use super::fetches::{Fetch, Fetched};
 use super::plan::Plan;
-use super::{Turn, is_clean, unavailable, wait_unless};
+use super::{Turn, is_clean, note_room, unavailable, wait_unless};
 use crate::pg::cold::codec::{self, Source};
-use crate::pg::cold::{Answer, Goal, Place, Record, Slot, Stripe, Urgency, encloses, total};
+use crate::pg::cold::{Answer, Goal, Place, Placer, Record, Slot, Stripe, Urgency, encloses, total};
 use crate::pg::copy::OpBytes;
 use crate::pg::primary::order::{Judged, Verdict};
 use crate::pg::primary::versions::Space;
@@ -21,6 +21,9 @@ use protocol::cold::Fullness;
 use protocol::cold::fragment::{Allowance, FragmentId, Request};
 use protocol::replication::{GroupObject, LogOp, Room, Unit};
 use std::ops::Range;
+
+/// A job tries other holders until so many have refused.
+const AVOIDED_MAX: usize = 4;
 
 #[derive(Debug)]
 enum Stage {
@@ -52,12 +55,17 @@ pub(super) struct Job {
     new: Option<Stripe>,
     /// The new fragments, each with its index in the stripe.
     targets: Vec<(usize, Place)>,
-    frees_space: bool,
+    /// How full the holder of each may be.
+    allowances: Vec<Allowance>,
+    /// The holders that have refused or not answered, and the last reason.
+    avoided: Vec<DataServerId>,
+    refusal: Option<String>,
 }
 
 impl Job {
     pub(super) fn new(chunk: GroupObject, urgency: Urgency, random: u128) -> Self {
-        let (fetch, fetched, segment, version, old, new, targets, frees_space) = Default::default();
+        let (fetch, fetched, segment, version, old, new, targets, allowances, avoided, refusal) =
+            Default::default();
         Self {
             chunk,
             urgency,
@@ -70,7 +78,9 @@ impl Job {
             old,
             new,
             targets,
-            frees_space,
+            allowances,
+            avoided,
+            refusal,
         }
     }
 
@@ -125,16 +135,14 @@ impl Job {
                 t.sync(*upto)?;
                 let fragments = std::mem::take(fragments);
                 Stage::Put(
-                    self.targets
-                        .iter()
-                        .zip(fragments)
-                        .map(|(target, bytes)| self.put(t, *target, bytes))
-                        .collect(),
+                    fragments.into_iter().enumerate().map(|(at, bytes)| self.put(t, at, bytes)).collect(),
                 )
             }
             Stage::Put(answers) => {
-                await_all(answers)?;
-                Stage::Adopt
+                // Also after one has failed: a deletion must not overtake a put.
+                wait_unless(answers.iter().all(Slot::is_filled))?;
+                let answers = std::mem::take(answers);
+                self.note_refusals(&answers)?
             }
             Stage::Adopt => self.adopt(t)?,
             Stage::Free => self.free(t).map(|()| Stage::Done)?,
@@ -145,17 +153,50 @@ impl Job {
     fn begin(&mut self, t: &mut Turn<'_, '_>) -> Judged<Stage> {
         t.warm(&[self.chunk])?;
         let Some(chunk) = t.load(self.chunk)? else { return Ok(Stage::Done) };
-        match t.plan(&chunk).filter(|(urgency, _)| *urgency == self.urgency).map(|(_, plan)| plan) {
-            None | Some(Plan::Cleanup) => Ok(Stage::Done),
+        let placer = Placer { avoided: self.avoided.clone(), ..t.placer() };
+        match t.plan(&chunk, &placer).filter(|(urgency, _)| *urgency == self.urgency).map(|(_, plan)| plan) {
+            None | Some(Plan::Cleanup) => self.refusal.take().map_or(Ok(Stage::Done), unavailable),
             Some(Plan::Promote(segment)) => Ok(Stage::Promote(segment)),
             Some(Plan::Encode(segment)) => {
-                self.encode(t, &chunk, segment.start..segment.end.min(chunk.size()))
+                self.encode(t, &placer, &chunk, segment.start..segment.end.min(chunk.size()))
             }
             Some(Plan::Mend(segment, moves)) => {
-                let goal = Goal::Fragments(moves.iter().map(|(index, _)| *index).collect());
-                self.frees_space = false;
+                let (stripe, goal) = (
+                    &chunk.record.stripes[&segment],
+                    Goal::Fragments(moves.iter().map(|(index, _)| *index).collect()),
+                );
+                let allowance = |&(index, server): &(usize, DataServerId)| match &stripe.fragments[index] {
+                    fragment if fragment.is_damaged() && fragment.place.server == server => {
+                        Allowance::FreesHere
+                    }
+                    _ if index == moves[0].0 && placer.layout.is_critical(stripe, index) => {
+                        Allowance::Ordinary
+                    }
+                    _ => Allowance::Backfill,
+                };
+                self.allowances = moves.iter().map(allowance).collect();
                 self.aim(t, &chunk, segment, moves);
-                Ok(Stage::Rebuild(Fetch::new(self.chunk, chunk.record.stripes[&segment].clone(), goal)))
+                Ok(Stage::Rebuild(Fetch::new(self.chunk, stripe.clone(), goal)))
+            }
+        }
+    }
+
+    /// Plans again without the holders that have not taken their fragments.
+    fn note_refusals(&mut self, answers: &[Slot<Answer>]) -> Judged<Stage> {
+        self.refusal = None;
+        for (answer, (_, Place { server, .. })) in answers.iter().zip(&self.targets) {
+            if let Some((Err(refusal), _)) = answer.take() {
+                self.avoided.push(*server);
+                self.refusal = Some(format!("data server {server} takes no fragment: {refusal}"));
+            }
+        }
+        match &self.refusal {
+            None => Ok(Stage::Adopt),
+            Some(why) if self.avoided.len() > AVOIDED_MAX => unavailable(why),
+            Some(_) => {
+                // The fragments of the next attempt get other ids.
+                (self.new, self.random) = (None, self.random.wrapping_add(1 << u8::BITS));
+                Ok(Stage::Plan)
             }
         }
     }
@@ -171,8 +212,14 @@ impl Job {
             (segment, chunk.info.version, chunk.record.stripes.get(&segment).cloned());
     }
 
-    fn encode(&mut self, t: &mut Turn<'_, '_>, chunk: &Chunk, segment: Range<u32>) -> Judged<Stage> {
-        let (placer, data) = (t.placer(), chunk.data_in(&segment));
+    fn encode(
+        &mut self,
+        t: &mut Turn<'_, '_>,
+        placer: &Placer,
+        chunk: &Chunk,
+        segment: Range<u32>,
+    ) -> Judged<Stage> {
+        let data = chunk.data_in(&segment);
         let (code, policy) = placer.layout.wanted().expect("a policy has asked for it");
         // Replicas on another class of disks make no room for fragments.
         let shares_disks =
@@ -180,10 +227,18 @@ impl Job {
         let replicas =
             if shares_disks { u64::from(total(&chunk.stored_in(&segment)) * placer.layout.size) } else { 0 };
         let freed = replicas + chunk.record.stripes.get(&segment.start).map_or(0, Stripe::raw_bytes);
-        self.frees_space = freed * u64::from(code.k) >= u64::from(total(&data)) * code.width() as u64;
-        let Some(holders) = placer.place(self.chunk, segment.start, self.frees_space) else {
+        let frees_space = freed * u64::from(code.k) >= u64::from(total(&data)) * code.width() as u64;
+        // Only a disk that gains from conversion may pass the backfill limit.
+        let limit = |server| match () {
+            () if !frees_space => (Fullness::Plenty, Allowance::Backfill),
+            () if t.g.config().in_sync_member(server).is_some() => (Fullness::Full, Allowance::FreesHere),
+            () if placer.layout.gaining.contains(&server) => (Fullness::Full, Allowance::FreesElsewhere),
+            () => (Fullness::NearlyFull, Allowance::Backfill),
+        };
+        let Some(holders) = placer.place(self.chunk, segment.start, |server| limit(server).0) else {
             return unavailable("too few disks are up and have space for a new stripe");
         };
+        self.allowances = holders.iter().map(|server| limit(*server).1).collect();
         wait_unless(t.cx.store.is_warm(t.g.copy.key(self.chunk), segment.clone()))?;
         let bytes = chunk.read(t.g, t.cx, &segment, self.fetched.as_slice())?;
         self.fetched = None;
@@ -195,21 +250,11 @@ impl Job {
         Ok(Stage::Encode(t.g.cold.compute(move || codec::encode(source))))
     }
 
-    fn put(
-        &self,
-        t: &Turn<'_, '_>,
-        (index, Place { id, server, store }): (usize, Place),
-        bytes: Bytes,
-    ) -> Slot<Answer> {
-        let fragment =
-            &self.new.as_ref().or(self.old.as_ref()).expect("a fragment has a stripe").fragments[index];
-        let crc = fragment.crc;
-        let allowance = match (self.frees_space, t.g.config().in_sync_member(server)) {
-            _ if fragment.is_damaged() && fragment.place.server == server => Allowance::FreesHere,
-            (false, _) => Allowance::Ordinary,
-            (true, None) => Allowance::FreesElsewhere,
-            (true, Some(_)) => Allowance::FreesHere,
-        };
+    fn put(&self, t: &Turn<'_, '_>, target: usize, bytes: Bytes) -> Slot<Answer> {
+        let ((index, Place { id, server, store }), allowance) =
+            (self.targets[target], self.allowances[target]);
+        let crc =
+            self.new.as_ref().or(self.old.as_ref()).expect("a fragment has a stripe").fragments[index].crc;
         t.g.cold.call(
             server,
             Request::Put { pool: t.g.copy.pg.pool, id, store, chunk: self.chunk, crc, allowance },
@@ -226,13 +271,12 @@ impl Job {
             return unavailable("the group is not clean");
         }
         let mut chunk = t.chunk(self.chunk)?;
-        let (mut record, is_unchanged) = (chunk.record.clone(), chunk.info.version == self.version);
+        let (mut record, is_unchanged) = (chunk.clipped(), chunk.info.version == self.version);
         assert!(
             self.targets.iter().all(|(_, place)| record.loose.contains(place)),
             "only their job ends loose fragments"
         );
         record.loose.retain(|place| !self.writes(place.id));
-        record.uncover(chunk.size()..ALL.end);
         let current = record.stripes.get_mut(&self.segment);
         assert!(
             current.as_ref().is_none_or(|now| self.old.as_ref().is_some_and(|old| old.id == now.id)),
@@ -261,10 +305,7 @@ impl Job {
             _ => return Ok(Stage::Done),
         }
         t.store(&mut chunk, record)?;
-        let counts = &mut t.g.copy.scrub;
-        counts.repaired += repaired;
-        // A mark survives a handover in the log, while the count of the primary that made it may not.
-        counts.found = counts.found.max(counts.repaired);
+        t.count_repairs(repaired);
         Ok(if self.new.is_some() { Stage::Free } else { Stage::Done })
     }
 
@@ -272,7 +313,8 @@ impl Job {
         let (chunk, length) = (t.chunk(self.chunk)?, t.g.cold.geometry().segment);
         let (stored, stripe) = (
             chunk.stored_in(&(self.segment..self.segment + length)),
-            chunk.record.stripes.get(&self.segment),
+            // Freeing would pass for the punch that the record expects.
+            chunk.record.stripes.get(&self.segment).filter(|_| chunk.record.punch.is_none()),
         );
         // A punch shrinks the cover before it changes the chunk's version.
         let is_covered = |bytes: &Range<u32>| {
@@ -282,7 +324,9 @@ impl Job {
             return Ok(());
         }
         let op = LogOp::Zero { object: self.chunk, cut: None, truncate_seq: 0, offset: self.segment, length };
-        t.p.order_own(t.g, t.cx, op, OpBytes::default(), Space::Reserve)
+        t.p.order_own(t.g, t.cx, op, OpBytes::default(), Space::Reserve)?;
+        note_room(t.g);
+        Ok(())
     }
 }
 
@@ -295,15 +339,6 @@ pub(super) fn edit(
     let mut record = chunk.record.clone();
     change(&mut record);
     t.store(&mut chunk, record)
-}
-
-/// Waits for all calls, also after one has failed: a deletion must not overtake a put.
-fn await_all(answers: &[Slot<Answer>]) -> Judged<()> {
-    wait_unless(answers.iter().all(Slot::is_filled))?;
-    answers
-        .iter()
-        .filter_map(Slot::take)
-        .try_for_each(|(response, _)| response.map(drop).or_else(unavailable))
 }
 
 /// Turns a stripe into replicas, one piece per round trip. The cleanup then ends it.

@@ -6,6 +6,7 @@
 //! * A record names a fragment before that exists, and until its end is durable on all members.
 //! * Replicas are freed only after a record covers them with fragments that are all durable.
 //! * A cut needs no change of the record, whose cover counts only within the chunk. It is clipped before the chunk grows again.
+//! * Likewise a [punch](crate::pg::cold::Record::punch) is in the record before it happens, and is clipped before the next write.
 //!
 //! | module | job |
 //! |---|---|
@@ -13,6 +14,7 @@
 //! | `requests`, `fetches` | what clients' requests do first, and their wait for holders |
 //! | `scan`, `plan`, `queue` | counting stripes, and finding the chunks that need a job |
 //! | `job`, `cleanup` | writing fragments, and deleting them |
+//! | `pressure` | hurrying when space runs out |
 //! | `audit` | having holders check their fragments |
 //! | `questions` | answers to holders and to `fsck` |
 
@@ -22,6 +24,7 @@ mod cleanup;
 mod fetches;
 mod job;
 mod plan;
+mod pressure;
 mod questions;
 mod queue;
 mod requests;
@@ -29,8 +32,9 @@ mod scan;
 
 pub(in crate::pg) use fetches::Carried;
 pub(super) use fetches::Want;
+pub(super) use pressure::{expects_room, note_room};
 pub(in crate::pg) use questions::{answer, coded_bytes, spans};
-pub(super) use requests::{Edit, data_in, is_coded, look, note_trim, pace_trim, prepare, read};
+pub(super) use requests::{Edit, data_in, is_coded, look, lost_in, note_trim, pace_trim, prepare, read};
 
 use super::Primary;
 use super::order::{Judged, Verdict};
@@ -63,6 +67,8 @@ pub(in crate::pg) struct Cold {
     placer: Option<Placer>,
     /// Chunks whose version is at most this are cold.
     cold_upto: u64,
+    /// A member is nearly full.
+    pub(in crate::pg) is_hurried: bool,
     scan: Scan,
     queue: Queue,
     work: Option<(Work, Urgency, Tick)>,
@@ -177,9 +183,8 @@ impl Turn<'_, '_> {
         let Some(layout) = self.g.cold.layout(self.g.copy.pg.pool).filter(|_| self.p.is_active()) else {
             return;
         };
-        let (config, copy, cold) = (self.g.config(), &self.g.copy, &mut self.p.cold);
-        let cold_upto = |after_s| copy.ages.cold_upto(self.cx.unix_s, copy.head().sequence, after_s);
-        cold.cold_upto = layout.wanted().map_or(0, |(_, policy)| cold_upto(policy.after_s));
+        pressure::follow(self, &layout);
+        let (config, cold) = (self.g.config(), &mut self.p.cold);
         let preferred = match layout.wanted().filter(|(code, policy)| code.k == 1 && policy.class.is_none()) {
             None => Some(Vec::new()),
             Some(_) if config.learners.is_empty() && config.in_sync.len() == self.g.view.size => {
@@ -187,7 +192,7 @@ impl Turn<'_, '_> {
             }
             Some(_) => None,
         };
-        let placer = Placer { layout, preferred };
+        let placer = Placer { layout, preferred, avoided: Vec::new() };
         if cold.placer.as_ref() != Some(&placer) {
             let before = cold.placer.as_ref().map(|before| &*before.layout);
             cold.audit.handle_layout(before, &placer.layout);
@@ -205,12 +210,13 @@ impl Turn<'_, '_> {
             return;
         };
         let deadline = Tick(self.cx.now.0 + DEADLINE_FACTOR * self.g.settings.retry_ms);
+        let layout = self.placer().layout;
         let mut chunks =
             |most| std::iter::from_fn(|| self.p.cold.queue.pop(urgency)).take(most).collect::<Vec<_>>();
         let work = match (lane, urgency) {
             (Lane::Scan, _) => return scan::step(self),
             (Lane::Audit, _) => return self.p.cold.audit.start(deadline),
-            (Lane::Job, Urgency::Upkeep) => Work::Cleanup(Cleanup::new(chunks(cleanup::CHUNKS_MAX))),
+            (Lane::Job, Urgency::Upkeep) => Work::Cleanup(Cleanup::new(chunks(cleanup::CHUNKS_MAX), layout)),
             (Lane::Job, _) => Work::Job(Box::new(Job::new(chunks(1)[0], urgency, random))),
         };
         self.p.cold.work = Some((work, urgency, deadline));
@@ -277,6 +283,13 @@ impl Turn<'_, '_> {
                 }
             }
         }
+    }
+
+    fn count_repairs(&mut self, repaired: u64) {
+        let counts = &mut self.g.copy.scrub;
+        counts.repaired += repaired;
+        // A mark survives a handover in the log, while the count of the primary that made it may not.
+        counts.found = counts.found.max(counts.repaired);
     }
 
     fn placer(&self) -> Placer {

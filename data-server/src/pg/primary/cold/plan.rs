@@ -2,12 +2,12 @@
 
 use super::chunk::{ALL, Chunk};
 use super::{Turn, is_clean};
-use crate::pg::cold::{Layout, Place, Presence, Record, Urgency, aligned, total};
+use crate::pg::cold::{Layout, Place, Placer, Presence, Record, Urgency, aligned, total};
 use protocol::DataServerId;
 use std::ops::Range;
 
 /// From so many loose fragments on, no job adds more, and those on servers that are down are left to their sweeps.
-const LOOSE_MAX: usize = 64;
+pub(super) const LOOSE_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
 pub(super) enum Plan {
@@ -20,8 +20,7 @@ pub(super) enum Plan {
 
 /// The record without what the chunk has no use for.
 pub(super) fn tidied(chunk: &Chunk, layout: &Layout) -> Record {
-    let (mut record, coded) = (chunk.record.clone(), chunk.coded(&ALL));
-    record.uncover(chunk.size()..ALL.end);
+    let (mut record, coded) = (chunk.clipped(), chunk.coded(&ALL));
     for (segment, _) in
         chunk.record.stripes.iter().filter(|(_, stripe)| coded.iter().all(|(_, used)| used.id != stripe.id))
     {
@@ -33,7 +32,7 @@ pub(super) fn tidied(chunk: &Chunk, layout: &Layout) -> Record {
     record
 }
 
-/// The loose fragments that can be deleted or forgotten now.
+/// The loose fragments that can be adopted, deleted or forgotten now.
 pub(super) fn disposable<'a>(record: &'a Record, layout: &Layout) -> impl Iterator<Item = &'a Place> {
     record
         .loose
@@ -44,15 +43,16 @@ pub(super) fn disposable<'a>(record: &'a Record, layout: &Layout) -> impl Iterat
 impl Turn<'_, '_> {
     /// Queues the chunk if it needs a job.
     pub(super) fn examine(&mut self, chunk: &Chunk) {
-        if let Some((urgency, _)) = self.plan(chunk) {
+        if let Some((urgency, _)) = self.plan(chunk, &self.placer()) {
             self.p.cold.queue.push(urgency, chunk.object);
         }
     }
 
-    pub(super) fn plan(&self, chunk: &Chunk) -> Option<(Urgency, Plan)> {
-        let (placer, record) = (self.placer(), &chunk.record);
-        let (layout, tidied) = (&placer.layout, tidied(chunk, &placer.layout));
-        let needs_cleanup = tidied != *record || disposable(record, layout).next().is_some();
+    pub(super) fn plan(&self, chunk: &Chunk, placer: &Placer) -> Option<(Urgency, Plan)> {
+        let (record, layout, tidied) = (&chunk.record, &placer.layout, tidied(chunk, &placer.layout));
+        // A job that tries other holders has just left loose fragments, and goes on.
+        let needs_cleanup =
+            tidied != *record || (placer.avoided.is_empty() && disposable(record, layout).next().is_some());
         let mends = tidied.stripes.iter().filter(|_| record.loose.len() < LOOSE_MAX).filter_map(
             |(segment, stripe)| {
                 let moves =

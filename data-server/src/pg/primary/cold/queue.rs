@@ -48,6 +48,10 @@ impl Queue {
             .map(|(urgency, _)| *urgency)
     }
 
+    pub(super) fn has(&self, urgency: Urgency) -> bool {
+        self.0.get(&urgency).is_some_and(|class| !class.chunks.is_empty())
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.0.values().map(|class| class.chunks.len() as u64 + class.left_out).sum()
     }

@@ -60,6 +60,20 @@ pub(in crate::pg::primary) fn data_in(
     }
 }
 
+/// The parts of an object's bytes whose stripes have too few fragments left.
+pub(in crate::pg::primary) fn lost_in(
+    p: &Primary,
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    object: GroupObject,
+    bytes: &Range<u32>,
+) -> Judged<Vec<Range<u32>>> {
+    let chunk = Chunk::load_if_coded(p, g, cx, object, bytes)?;
+    let Some((chunk, layout)) = chunk.zip(g.cold.layout(g.copy.pg.pool)) else { return Ok(Vec::new()) };
+    let lost = chunk.coded(bytes).into_iter().filter(|(_, stripe)| layout.is_lost(stripe));
+    Ok(lost.map(|(hole, _)| hole).collect())
+}
+
 /// Some bytes of an object, or fewer where it ends. `None` if the store has all of them.
 pub(in crate::pg::primary) fn read(
     p: &Primary,
@@ -126,15 +140,21 @@ pub(in crate::pg::primary) fn prepare(t: &mut Turn<'_, '_>, edit: &Edit) -> Judg
     }
     let block = t.g.cold.geometry().block;
     let (blocks, fetched) = (aligned(bytes, block), t.p.cold.carried.fetched.clone());
+    let edges = [blocks.start..blocks.start + block, blocks.end.saturating_sub(block)..blocks.end];
+    let inner = bytes.start.next_multiple_of(block)..bytes.end / block * block;
+    let first = chunk.data_in(&inner).first().map(|data| data.start..data.start + block);
     let has_promoted = if edit.is_punch {
-        t.promote(&chunk, &blocks, &fetched, Space::Reserve)?
+        let mut needed =
+            Vec::from_iter(edges.into_iter().filter(|edge| !encloses(bytes, edge)).chain(first.clone()));
+        needed.extend((!t.g.records_punches).then(|| blocks.clone()));
+        let coded = needed.iter().find(|needed| chunk.coded_bytes(needed) > 0 && !bytes.is_empty());
+        coded.map_or(Ok(false), |coded| t.promote(&chunk, coded, &fetched, Space::Reserve))?
     } else {
         let keeps_some = |edge: &Range<u32>| chunk.coded(edge).iter().any(|(hole, _)| !encloses(bytes, hole));
-        let edge =
-            [blocks.start..blocks.start + block, blocks.end - block..blocks.end].into_iter().find(keeps_some);
+        let edge = edges.into_iter().find(keeps_some);
         edge.map_or(Ok(false), |edge| t.promote(&chunk, &edge, &fetched, Space::Ordinary))?
     };
-    let (mut record, overwritten) = (chunk.record.clone(), chunk.coded_bytes(bytes));
+    let (mut record, overwritten) = (chunk.clipped(), chunk.coded_bytes(bytes));
     if has_promoted || overwritten > 0 || !chunk.record.stripes.is_empty() && edit.is_punch {
         // The stripe may have nothing left to supply.
         t.p.cold.queue.push(Urgency::Upkeep, edit.object);
@@ -142,8 +162,10 @@ pub(in crate::pg::primary) fn prepare(t: &mut Turn<'_, '_>, edit: &Edit) -> Judg
     if has_promoted {
         return Err(Verdict::Wait);
     }
-    record.uncover(chunk.size()..ALL.end);
-    record.uncover(if edit.is_punch { blocks } else { 0..0 });
+    if edit.is_punch {
+        record.punch = first.filter(|_| overwritten > 0).map(|first| first.start..blocks.end);
+        record.uncover(blocks.start..record.punch.as_ref().map_or(blocks.end, |punch| punch.start));
+    }
     t.store(&mut chunk, record)?;
     Ok(t.p.cold.carried.allocated - i64::from(overwritten))
 }

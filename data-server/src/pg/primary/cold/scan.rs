@@ -57,6 +57,12 @@ impl Scan {
         (self.examined, self.walk, self.next_walk) = Default::default();
     }
 
+    /// Chunks with later versions are not cold any more, and have to be examined again.
+    pub(super) fn forget_after(&mut self, version: u64) {
+        self.examined = self.examined.min(version);
+        self.walk.iter_mut().for_each(|walk| walk.upto = walk.upto.min(version));
+    }
+
     pub(super) fn note_change(&mut self, chunk: GroupObject, old: &Record, new: &Record) {
         let passed = self.recount.as_mut().filter(|(_, last)| Some(chunk) <= *last).map(|(count, _)| count);
         for count in self.count.iter_mut().chain(passed) {

@@ -35,8 +35,8 @@ impl Primary {
         let Survey { range, snapshot, question, .. } = survey;
         range.check()?;
         let (inode, wanted, mut chunks) = (range.inode, range.chunks(), BTreeSet::new());
-        for listed in [manifests_of(inode)].into_iter().chain((*question == Question::Data).then_some(inode))
-        {
+        let is_about_objects = matches!(question, Question::Data | Question::Lost);
+        for listed in [manifests_of(inode)].into_iter().chain(is_about_objects.then_some(inode)) {
             if self.is_pulling(Unit::Inode(listed)) {
                 return Err(Verdict::Wait);
             }
@@ -56,6 +56,10 @@ impl Primary {
             let manifest = self.load_manifest(g, cx, chunk)?.manifest;
             let spans = match question {
                 Question::Data => self.data_at(g, cx, (chunk, &manifest), survey)?,
+                Question::Lost => {
+                    let size = self.size_at(g, cx, (chunk, &manifest), survey)?;
+                    cold::lost_in(self, g, cx, chunk, &(0..size))?
+                }
                 Question::Differences(other) => {
                     self.differences(g, cx, (chunk, &manifest), [*snapshot, *other])?
                 }
@@ -78,17 +82,28 @@ impl Primary {
         Ok(())
     }
 
-    fn data_at(
+    /// The size of a chunk after the survey's truncations.
+    fn size_at(
         &self,
         g: &mut Group,
         cx: &mut Context<'_>,
         (chunk, manifest): (GroupObject, &Manifest),
         Survey { range, snapshot, .. }: &Survey,
-    ) -> Judged<Spans> {
+    ) -> Judged<u32> {
         let (size, truncate_seq) = self.shape_at(g, cx, (chunk, manifest), *snapshot)?;
         let cut = truncation::cut(&range.truncations, truncate_seq, chunk.chunk, range.chunk_size);
-        let mut spans = Vec::new();
-        for (part, name) in manifest.sources(*snapshot, 0..size.min(cut.unwrap_or(u32::MAX))) {
+        Ok(size.min(cut.unwrap_or(u32::MAX)))
+    }
+
+    fn data_at(
+        &self,
+        g: &mut Group,
+        cx: &mut Context<'_>,
+        (chunk, manifest): (GroupObject, &Manifest),
+        survey: &Survey,
+    ) -> Judged<Spans> {
+        let (size, mut spans) = (self.size_at(g, cx, (chunk, manifest), survey)?, Vec::new());
+        for (part, name) in manifest.sources(survey.snapshot, 0..size) {
             spans.extend(self.present(g, cx, name.map_or(chunk, |name| saved_object(chunk, name)), part)?);
         }
         Ok(spans)

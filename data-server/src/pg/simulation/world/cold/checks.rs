@@ -31,6 +31,10 @@ impl Oracle {
     fn view(&mut self, object: &SimObject, record: Record) -> View {
         let (mut bytes, stored) = (object.data.clone(), object.blocks.clone().expect("this store has holes"));
         let mut blocks = stored.clone();
+        let punched = record
+            .punch
+            .filter(|bytes| !stored.contains(&(bytes.start as usize / HOLE_BYTES)))
+            .unwrap_or_default();
         for stripe in record.stripes.values() {
             let coded = self.decoded.entry(stripe.id).or_insert_with(|| {
                 let parts = stripe
@@ -41,7 +45,13 @@ impl Oracle {
                     .expect("it was verified");
                 [&vec![0; stripe.units[0].bytes.start as usize][..], &bytes].concat()
             });
-            let covered = stripe.cover.iter().cloned().flatten().map(|at| at as usize);
+            let covered = stripe
+                .cover
+                .iter()
+                .cloned()
+                .flatten()
+                .filter(|at| !punched.contains(at))
+                .map(|at| at as usize);
             for at in covered.filter(|at| *at < object.data.len() && !stored.contains(&(at / HOLE_BYTES))) {
                 bytes[at] = coded[at];
                 blocks.insert(at / HOLE_BYTES);
@@ -137,6 +147,13 @@ impl World {
                 LogOp::Zero { truncate_seq: 1.., .. } => cold.note("a write has cut a coded chunk"),
                 LogOp::Write { object, .. } if object.inode.0 < RECORDS.start => {
                     cold.note("bytes were promoted")
+                }
+                LogOp::Write { object, .. }
+                    if RECORDS.contains(&object.inode.0)
+                        && record_in(node.store.objects(), pg, object)
+                            .is_some_and(|record| record.punch.is_some()) =>
+                {
+                    cold.note("a punch was recorded")
                 }
                 _ => {}
             }
@@ -258,6 +275,19 @@ impl World {
                 (held != report.tally.held).then(|| format!("{held:?} is held, and the report is {report:?}"))
             }
         }
+    }
+
+    /// Each stripe's inode and the servers of its fragments, by the primary's records.
+    pub(in crate::pg::simulation) fn holders(&self) -> Vec<(u64, Vec<DataServerId>)> {
+        let objects = self.nodes[&self.meta.config().primary.expect("the group serves")].store.objects();
+        let records = objects.iter().filter(|(key, _)| key.pg == PG.to_u64() && RECORDS.contains(&key.inode));
+        let stripes = records.flat_map(|(key, object)| {
+            let stripes = Record::decode(&object.data).expect("it is intact").stripes.into_values();
+            stripes.map(|stripe| {
+                (key.inode - RECORDS.start, stripe.fragments.iter().map(|one| one.place.server).collect())
+            })
+        });
+        stripes.collect()
     }
 
     pub(in crate::pg::simulation) fn record_count(&self) -> usize {

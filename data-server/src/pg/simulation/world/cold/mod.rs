@@ -5,12 +5,13 @@ mod checks;
 use super::*;
 use crate::pg::PgStore;
 use crate::pg::cold::{Answer, Geometry, Lane, Layout, OrphanSweep, Shared, Slot, Task, holder};
-use crate::pg::simulation::store::{HOLE_BYTES, Spoil};
+use crate::pg::simulation::store::{HOLE_BYTES, RATIOS, Spoil};
 use crate::store::{FRAGMENT_SEED, Space, Transaction};
 use protocol::cold::fragment::{FragmentId, Refusal, Request};
 use protocol::cold::{Code, Fullness, Orders, Policy, PoolReport};
 use protocol::map::{DataServerInfo, WEIGHT_ONE};
 use protocol::replication::Room;
+use protocol::space::{Form, Model};
 
 const TICK_MS: u64 = 15;
 const CALL_TIMEOUT_MS: u64 = 700;
@@ -27,6 +28,9 @@ pub(in crate::pg::simulation) struct ColdWorld {
     /// The policies among which an administrator changes now and then.
     pub(in crate::pg::simulation) choices: Vec<Option<Policy>>,
     pub(in crate::pg::simulation) drained: Option<DataServerId>,
+    /// Whether the leader's orders say which stores have little or no room.
+    pub(in crate::pg::simulation) knows_room: bool,
+    pub(in crate::pg::simulation) nearly_full: Option<DataServerId>,
     /// Steps of background work so far: own operations, puts and deletions. The world halts at the second number.
     pub(in crate::pg::simulation) steps: (u64, u64),
     /// How often each kind of thing has happened.
@@ -71,6 +75,14 @@ pub(in crate::pg::simulation) fn policy(
     Some(policy)
 }
 
+fn crush_of(map: &ClusterMap) -> crush::CrushMap {
+    let mut hosts = BTreeMap::<String, Vec<_>>::new();
+    for (id, info) in &map.data_servers {
+        hosts.entry(info.host.clone()).or_default().push((id.0 as i32, info.crush_weight));
+    }
+    crush::flat_hosts(&Vec::from_iter(hosts))
+}
+
 impl ColdWorld {
     /// Smaller units are shorter than a frame of zstd.
     pub(in crate::pg::simulation) fn can_compress(&self) -> bool {
@@ -91,6 +103,8 @@ impl World {
             policy,
             choices: Vec::new(),
             drained: None,
+            knows_room: true,
+            nearly_full: None,
             steps: (0, u64::MAX),
             seen: BTreeMap::new(),
             hosts: self.ids().iter().map(|id| id.0 % hosts).collect(),
@@ -103,6 +117,25 @@ impl World {
 
     pub(in crate::pg::simulation) fn cold(&mut self) -> &mut ColdWorld {
         self.cold.as_mut().expect("this world codes")
+    }
+
+    /// Gives the stores these capacities. A chunk and a stripe get `chunk` bytes, so that fragments need no padding.
+    pub(in crate::pg::simulation) fn limit_stores(&mut self, capacities: &[u64], chunk: u32) {
+        self.meta.chunk_size = chunk;
+        self.cold().geometry = Geometry { unit: chunk, segment: chunk, ..self.cold().geometry };
+        self.nodes.values_mut().zip(capacities).for_each(|(node, bytes)| node.store.capacity = Some(*bytes));
+    }
+
+    pub(in crate::pg::simulation) fn space_model(&self) -> Model {
+        let disks = self.nodes.iter().map(|(id, node)| (*id, &node.store));
+        let disks =
+            disks.filter_map(|(id, store)| store.capacity.map(|bytes| (id, store.used(), bytes, None)));
+        Model::new(RATIOS, disks)
+    }
+
+    pub(in crate::pg::simulation) fn form(&self) -> Form {
+        let (map, orders) = self.orders();
+        Form::new(&crush_of(&map), &map.pools[&PG.pool], orders.pools[&PG.pool].as_ref(), |_| true)
     }
 
     /// A new server takes the place of a destroyed one on its host.
@@ -147,6 +180,7 @@ impl World {
         let (cold, mut map, mut orders) =
             (self.cold.as_ref().expect("this world codes"), self.meta.map(), Orders::default());
         orders.pools.insert(PG.pool, cold.policy.clone());
+        let model = self.space_model();
         for (id, server) in &self.meta.servers {
             let is_out = self.now - server.heard > OUT_MS || cold.drained == Some(*id);
             let info = DataServerInfo {
@@ -157,7 +191,7 @@ impl World {
                 store: server.store,
                 // As if every start were from an older copy of the store.
                 incarnation: 1,
-                crush_weight: WEIGHT_ONE,
+                crush_weight: self.nodes[id].store.capacity.map_or(WEIGHT_ONE, |capacity| capacity as u32),
                 reweight: if is_out { 0 } else { WEIGHT_ONE },
                 failure: None,
             };
@@ -165,9 +199,13 @@ impl World {
             orders
                 .lost
                 .extend((self.nodes[id].destroyed && self.now - server.heard > 2 * OUT_MS).then_some(*id));
-            orders
-                .fullness
-                .extend((self.nodes[id].store.room == Room::Full).then_some((*id, Fullness::Full)));
+            let fullness = match self.nodes[id].store.room {
+                _ if self.nodes[id].store.capacity.is_some() => Some(model.fullness(*id)),
+                Room::Plenty => (cold.nearly_full == Some(*id)).then_some(Fullness::NearlyFull),
+                Room::Little => Some(Fullness::BackfillFull),
+                Room::Full => Some(Fullness::Full),
+            };
+            orders.fullness.extend(fullness.filter(|_| cold.knows_room).map(|fullness| (*id, fullness)));
         }
         (map, orders)
     }
@@ -223,11 +261,7 @@ impl World {
         let (epoch, hears) = (self.nodes[&id].map_epoch, !self.is_lonely(id) && self.rng.chance(200));
         let server = self.cold_server(id);
         if server.knows.as_ref().is_none_or(|known| known.0.epoch.0 < epoch || (hears && known != newest)) {
-            let mut hosts = BTreeMap::<String, Vec<_>>::new();
-            map.data_servers.iter().for_each(|(id, info)| {
-                hosts.entry(info.host.clone()).or_default().push((id.0 as i32, WEIGHT_ONE))
-            });
-            let layout = Layout::new(map, &crush::flat_hosts(&Vec::from_iter(hosts)), orders, PG.pool);
+            let layout = Layout::new(map, &crush_of(map), orders, PG.pool);
             server.shared.set_layouts(layout.map(|layout| (PG.pool, layout)));
             server.knows = Some(newest.clone());
         }
@@ -256,7 +290,9 @@ impl World {
                 && self.is_running(question.primary)
                 && self.reaches(id, question.primary)
             {
-                self.with(question.primary, pg, |replica, cx| response = replica.answer_cold(cx, &request));
+                self.with(question.primary, pg, |replica, cx| {
+                    response = replica.answer_cold(cx, Some(id), &request)
+                });
             }
             sweep.handle_answer(&question, &response);
         }
@@ -383,7 +419,11 @@ impl World {
         self.cold().steps.0 += u64::from(matches!(request, Request::Put { .. } | Request::Delete { .. }));
         let node = self.node(to);
         let own = node.me(to).store;
-        match holder::serve(&mut node.store, (own, SPACE), &request, &payload) {
+        let space = node.store.capacity.map_or(SPACE, |capacity| {
+            let (used, full_at) = (node.store.used(), RATIOS.full_at(capacity));
+            Space { capacity, used, releasing: 0, full_at, preallocated: capacity }
+        });
+        match holder::serve(&mut node.store, (own, space), &request, &payload) {
             Ok((answer, Some(ticket))) => {
                 let delay = 2 + self.rng.below(20) + self.slowness(to);
                 self.at(
