@@ -49,7 +49,7 @@ impl DataClient {
         };
     }
 
-    pub(super) fn stamp_of(&self, generation: u64, file: InodeId) -> Option<Versioning> {
+    pub(crate) fn stamp_of(&self, generation: u64, file: InodeId) -> Option<Versioning> {
         let stamps = self.stamps.borrow();
         let stamp = stamps
             .of

@@ -27,6 +27,7 @@ mod behind;
 pub mod bench;
 mod caching;
 mod changes;
+mod cold;
 mod connector;
 pub mod coordination;
 mod counts;

@@ -57,6 +57,16 @@ impl Contents {
             return Err(Errno::EFBIG);
         }
         let node = self.files.node(inode);
+        if let Some(size) = wanted.size
+            && self.has_lost(&node, size..u64::MAX).await
+        {
+            // Writes would fail from then on, because they save the cut bytes for the snapshot first.
+            let _gate = node.gate.read().await;
+            let _using = self.files.use_lease(&node, Need::Overwrite, change.generation).await?;
+            if self.data.stamp_of(change.generation, inode).is_some() {
+                return Err(Errno::EIO);
+            }
+        }
         let _resizing = self.files.begin_resize(&node).await;
         let _gate = node.gate.write().await;
         drop(self.files.use_lease(&node, Need::Truncate, change.generation).await?);
@@ -69,6 +79,15 @@ impl Contents {
             self.meta.write_unless(Some(change.generation), change.request(op, None), is_abandoned).await;
         node.forget_view();
         expect_attr(answer?.ok_or(Errno::EINTR)?, "a setattr")
+    }
+
+    async fn has_lost(&self, node: &Node, bytes: ops::Range<u64>) -> bool {
+        let may_have = |view: Rc<FileView>| view.layout == Layout::Chunks && bytes.start < view.attr.size;
+        if !node.view().is_none_or(may_have) || !self.losses.exist().await {
+            return false;
+        }
+        let Ok(view) = self.files.fetch_view(node, 0).await else { return false };
+        self.losses.include(&view, bytes).await
     }
 
     /// fallocate(2). `keeps_set_id` is asked only if the file has setuid or setgid.
@@ -86,6 +105,9 @@ impl Contents {
         let end = offset.checked_add(length).filter(|end| *end <= i64::MAX as u64).ok_or(Errno::EFBIG)?;
         if !allocation.zero {
             self.check_space(node.inode, missing(&self.meta.attr(node.inode).await?, offset, end)).await?;
+        }
+        if allocation.zero && self.has_lost(node, offset..end).await {
+            return Err(Errno::EIO);
         }
         self.drop_set_id(change, node.inode, keeps_set_id).await?;
         file.dirty.set(true);

@@ -7,6 +7,7 @@
 //! | `commit`, `commits` | telling the leader of written chunks; overwrites that share one commit |
 //! | `stream` | buffered appends that go on while their size is committed |
 //! | `allocate` | truncating, extending and punching |
+//! | `losses` | refusing those where they would meet lost bytes |
 //! | `recount` | correcting the count of allocated bytes |
 //! | `holes`, `copy` | where a file has data; copies by the data servers |
 
@@ -16,6 +17,7 @@ mod commit;
 mod commits;
 mod copy;
 mod holes;
+mod losses;
 mod read;
 mod recount;
 mod stream;
@@ -82,6 +84,7 @@ pub(crate) struct Contents {
     data: Rc<DataClient>,
     files: Rc<Files>,
     commits: InodeTable<Commits>,
+    losses: losses::Losses,
     pub(super) snapshots: Rc<Snapshots>,
 }
 
@@ -89,6 +92,7 @@ impl Contents {
     pub(super) fn new(meta: Rc<MetaClient>, data: Rc<DataClient>, files: Rc<Files>) -> Self {
         Self {
             snapshots: Rc::new(Snapshots::new(data.clone())),
+            losses: losses::Losses::new(data.clone()),
             meta,
             data,
             files,
