@@ -79,11 +79,13 @@ async fn judge_pools(leader: &Leader, found: &mut Assessment) -> Result<()> {
         else {
             continue;
         };
-        let each =
-            stream::iter(fills()).map(|fill| fill::space(leader, fill, takes_safety)).buffered(PARALLEL);
+        let is_coded = leader.reader.meta().may_have_stripes(pool.id).await;
+        let each = stream::iter(fills())
+            .map(|fill| fill::space(leader, fill, takes_safety, is_coded))
+            .buffered(PARALLEL);
         let needed = each.try_fold(0, async |sum, bytes| Ok(sum + bytes)).await?;
         if needed > free {
-            let advice = if takes_safety {
+            let advice = if takes_safety && !is_coded {
                 "free some, or try --no-snapshot"
             } else {
                 "free some, or restore single paths"

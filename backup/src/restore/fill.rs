@@ -46,10 +46,11 @@ impl Difference {
     }
 }
 
-/// The free bytes that a fill needs. Overwriting is free where no snapshot has the present bytes.
-pub(super) async fn space(leader: &Leader, fill: &Fill, takes_safety: bool) -> Result<u64> {
+/// The free bytes that a fill needs. Overwriting is free where the present bytes are replicas that no snapshot has.
+pub(super) async fn space(leader: &Leader, fill: &Fill, takes_safety: bool, is_coded: bool) -> Result<u64> {
     let (source, mut data) = (&leader.source, Difference::survey(leader, fill).await?.data);
     if fill.stamp > 0
+        && !is_coded
         && !(takes_safety && fill.is_named)
         && let Ok(newest) = source.view(fill.stamp, fill.source).await
     {
