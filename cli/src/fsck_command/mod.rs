@@ -4,6 +4,7 @@
 //! What is suspicious is looked at again, live: only what is wrong then too is told, and only that is repaired.
 
 mod ask;
+mod keepers;
 mod report;
 mod spool;
 mod stripes;

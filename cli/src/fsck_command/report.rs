@@ -33,6 +33,8 @@ enum Problem {
         chunks: BTreeSet<u32>,
         may_return: bool,
         is_cut_off: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        kept_as: Option<String>,
     },
     UncheckedFragments {
         groups: u32,
@@ -105,7 +107,8 @@ impl Report {
     pub(super) fn add_stripes(&mut self, survey: Survey) {
         self.incomplete |= survey.is_incomplete;
         for Unreadable { inode, path, chunks, may_return, is_cut_off } in survey.files {
-            let problem = Problem::Fragments { chunks, may_return, is_cut_off };
+            let kept_as = survey.keepers.get(&inode).map(|keepers| keepers.text());
+            let problem = Problem::Fragments { chunks, may_return, is_cut_off, kept_as };
             self.push(Some(inode), path.as_deref(), problem, Outcome::Left);
         }
         if survey.unchecked > 0 {
@@ -116,16 +119,18 @@ impl Report {
     fn push(&mut self, inode: Option<InodeId>, path: Option<&[u8]>, problem: Problem, outcome: Outcome) {
         let (is_note, message) = match &problem {
             Problem::Totals => (false, "its recursive totals differ from what is in it".to_owned()),
-            Problem::Fragments { chunks, may_return, is_cut_off } => {
+            Problem::Fragments { chunks, may_return, is_cut_off, kept_as } => {
+                let removed = kept_as.as_ref().map_or_else(
+                    || "it is removed, and an open descriptor may keep it".to_owned(),
+                    |keepers| format!("it is removed, and kept as {keepers}"),
+                );
                 let cure = match (may_return, path) {
                     (true, _) => "start the data servers that are down",
                     (false, Some(_)) if *is_cut_off => {
                         "they lie past its end, so only the snapshots that have them are damaged"
                     }
                     (false, Some(_)) => "save its readable parts, remove it, and copy it from a backup",
-                    (false, None) => {
-                        "it is removed, and a snapshot, the trash or an open descriptor may keep it"
-                    }
+                    (false, None) => &removed,
                 };
                 (false, format!("{} of its chunks have too few fragments to be read; {cure}", chunks.len()))
             }

@@ -2,6 +2,7 @@
 
 use super::SUSPECTS_MAX;
 use super::ask::Ask;
+use super::keepers::{self, Keepers};
 use crate::admin::Admin;
 use crate::progress::Progress;
 use crate::recovery_command::LOOK_EVERY;
@@ -30,6 +31,8 @@ pub(super) struct Unreadable {
 
 pub(super) struct Survey {
     pub(super) files: Vec<Unreadable>,
+    /// What keeps those of them that are removed.
+    pub(super) keepers: BTreeMap<InodeId, Keepers>,
     /// The number of groups whose records may take missing fragments for intact.
     pub(super) unchecked: u32,
     /// There are more files than one survey lists.
@@ -56,7 +59,10 @@ pub(super) async fn survey(ask: &mut Ask, admin: &Admin) -> Result<Survey> {
         let is_cut_off = end.is_some_and(|end| chunks.iter().all(|chunk| u64::from(*chunk) >= end));
         files.push(Unreadable { inode, path: answer.path, chunks, may_return, is_cut_off });
     }
-    Ok(Survey { files, unchecked: crate::cold::uncounted(&status), is_incomplete })
+    let mut removed = Vec::from_iter(files.iter().filter(|file| file.path.is_none()).map(|file| file.inode));
+    removed.dedup();
+    let keepers = keepers::find(admin, &removed).await?;
+    Ok(Survey { files, keepers, unchecked: crate::cold::uncounted(&status), is_incomplete })
 }
 
 /// A group learns of missing fragments only by asking their holders, and only while it can write that down.
