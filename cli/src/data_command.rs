@@ -33,6 +33,8 @@ pub(crate) enum DataCommand {
     Remove(ServerCommand),
     /// Say that a server's store will never come back, so that groups that wait for it go on without
     Lost(LostCommand),
+    /// Accept a store again that was removed or declared lost, in a cluster that was set up by hand
+    TakeBack(ServerCommand),
     /// Let groups whose members were all declared lost go on with an older copy, or empty
     Salvage(SalvageCommand),
     /// Move replicas from fuller servers to emptier ones
@@ -127,6 +129,7 @@ impl DataCommand {
                 Self::In(server) => server.set_in(true).await?,
                 Self::Remove(server) => server.remove().await?,
                 Self::Lost(lost) => lost.run().await?,
+                Self::TakeBack(server) => server.take_back().await?,
                 Self::Salvage(salvage) => salvage.run().await?,
                 Self::Balance(balance) => balance.run().await?,
                 Self::Class(class) => class.run().await?,
@@ -188,8 +191,15 @@ impl ServerCommand {
         cold::stripes(&admin).await?;
         admin.ask(&MetaRequest::RemoveDataServer { server }).await?;
         println!(
-            "data server {server} is removed; a process that still runs for it stops, and its store is not taken back"
+            "data server {server} is removed; a process that still runs for it stops, and its store is refused"
         );
+        Ok(())
+    }
+
+    async fn take_back(self) -> anyhow::Result<()> {
+        let server = DataServerId(self.id);
+        Admin::new(&self.client)?.fleet(protocol::fleet::Request::TakeBack(server)).await?;
+        println!("data server {server} may start with its store again, which overrides nothing newer");
         Ok(())
     }
 }
@@ -212,7 +222,11 @@ impl DrainCommand {
         let id = DataServerId(self.server.id);
         let admin = Admin::new(&self.server.client)?;
         let stripes = cold::stripes(&admin).await?;
-        if let Err(why) = stripes.can_do_without(&[id]).and(stripes.growth_without(&[id])) {
+        let (status, forecast) =
+            (admin.leader_status().await?, crate::machine::forecast(&admin, &[id]).await?);
+        let checked = (stripes.can_do_without(&[id]).and(stripes.has_places_without(&[id])))
+            .and(stripes.has_room_without(&[id], &status, &forecast.growth));
+        if let Err(why) = checked {
             bail!("{why}. Nothing was changed");
         }
         admin.ask(&MetaRequest::SetIn { server: id, in_cluster: false }).await?;

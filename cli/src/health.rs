@@ -92,7 +92,11 @@ pub(crate) fn problems(status: &ClusterStatus, hosts: &Hosts) -> Vec<Problem> {
         Problem {
             severity: if is_grave { Severity::Error } else { severity },
             // Intact disks refuse an outdated leader, and need no cure of their own.
-            cure: if is_outdated { text.ends_with("looking").then_some(DISSENTER) } else { cure(&text) },
+            cure: if is_outdated {
+                text.ends_with("looking").then_some(DISSENTER)
+            } else {
+                cure(&text, status)
+            },
             text,
             detail,
         }
@@ -104,11 +108,25 @@ pub(crate) fn problems(status: &ClusterStatus, hosts: &Hosts) -> Vec<Problem> {
     problems
 }
 
-fn cure(problem: &str) -> Option<&'static str> {
+fn cure(problem: &str, status: &ClusterStatus) -> Option<&'static str> {
+    let lacks_data =
+        status.warnings.iter().any(|warning| warning.ends_with(protocol::cold::PoolState::UNREADABLE))
+            || status.groups.iter().any(|(state, _)| state.contains("down"));
+    let is_emptied = |server: &DataServerStatus| {
+        !server.in_cluster && server.groups == 0 && problem == format!("data server {} is down", server.id)
+    };
     let is = |start: &str, end: &str| problem.starts_with(start) && problem.ends_with(end);
     Some(match () {
         () if problem == "no metadata server leads" || is("metadata server", "leads and does not answer") => {
             "Start a majority of the voters. If those are lost for good, see 'zabfs machine restore'."
+        }
+        () if is("data server", "is down") && lacks_data => {
+            "Run 'zabfs disk list' on its machine, and mount a missing disk. Keep the disk while data is lost: if it was given up, \
+             'zabfs disk add MOUNTPOINT --take-back' uses it again."
+        }
+        () if status.data.iter().any(is_emptied) => {
+            "Run 'zabfs disk list' on its machine. Mount a missing disk, or run 'zabfs disk replace' for a dead one. If its \
+             machine is gone, run 'zabfs data remove'."
         }
         () if is("data server", "is down") => {
             "Run 'zabfs disk list' on its machine. Mount a missing disk, or run 'zabfs disk replace' for a dead one."

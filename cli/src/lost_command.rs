@@ -26,7 +26,7 @@ impl LostCommand {
         let server = DataServerId(self.id);
         if !self.yes_i_accept_data_loss {
             let what = format!(
-                "gives up for good what only data server {server} had, and its store is never taken back"
+                "gives up what only data server {server} had, and its store is refused unless it is taken back"
             );
             confirm(
                 &what,

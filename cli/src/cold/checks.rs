@@ -4,11 +4,10 @@ use crush::CrushMap;
 use protocol::DataServerId;
 use protocol::cold::{Disks, PoolState, Status};
 use protocol::map::{ClusterMap, DataServerInfo, Pool};
+use protocol::meta::ClusterStatus;
 use protocol::monitor::Maintenance;
-use std::collections::{BTreeMap, BTreeSet};
-
-/// So many stripes are placed to estimate each disk's share.
-const SAMPLES: u32 = 1024;
+use protocol::space::{Form, Growth, Model, Usage};
+use std::collections::BTreeSet;
 
 #[derive(Default)]
 pub(crate) struct Stripes {
@@ -17,12 +16,16 @@ pub(crate) struct Stripes {
 }
 
 impl Stripes {
+    fn crush(&self) -> CrushMap {
+        CrushMap::parse_text(&self.map.crush).unwrap_or_else(|_| crush::flat_hosts(&[]))
+    }
+
     /// Each pool, with the disks that pass `is_in`.
     fn pools(
         &self,
         is_in: impl Fn(DataServerId, &DataServerInfo) -> bool,
     ) -> Vec<(&Pool, &PoolState, Disks)> {
-        let crush = CrushMap::parse_text(&self.map.crush).unwrap_or_else(|_| crush::flat_hosts(&[]));
+        let crush = self.crush();
         let is_in = |id| self.map.data_servers.get(&id).is_some_and(|info| is_in(id, info));
         let pools = self.status.pools.iter().filter_map(|(id, state)| {
             let (pool, class) =
@@ -51,12 +54,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Refuses if the others have too few places. Returns about how many bytes each of them gains.
-    pub(crate) fn growth_without(
-        &self,
-        leaving: &[DataServerId],
-    ) -> Result<BTreeMap<DataServerId, i64>, String> {
-        let mut growth = BTreeMap::new();
+    /// Refuses if the others have too few places.
+    pub(crate) fn has_places_without(&self, leaving: &[DataServerId]) -> Result<(), String> {
         // Dead disks are replaced one after the other, so the others' places count while a dead one leaves.
         let others_down =
             self.map.data_servers.keys().filter(|id| !leaving.contains(id) && !self.is_up(id)).count();
@@ -81,15 +80,34 @@ impl Stripes {
                     format!("pool '{}' could not place its cold data: {why}. First add or start a disk of the right class, or change that with 'zabfs pool set'", pool.name)
                 })?;
             }
-            let share = (tally.raw / u64::from(SAMPLES) / code.width() as u64).cast_signed();
-            for server in (0..SAMPLES).flat_map(|hash| disks.choose(&disks.ranked(hash), code, per_domain)) {
-                *growth.entry(server).or_default() += share;
-            }
-            for (server, held) in tally.held.iter().filter(|(server, _)| disks.is_eligible(**server)) {
-                *growth.entry(*server).or_default() -= held.cast_signed();
-            }
         }
-        Ok(growth)
+        Ok(())
+    }
+
+    /// Refuses if the others have no room for the fragments, beside the replicas that they gain.
+    pub(crate) fn has_room_without(
+        &self,
+        leaving: &[DataServerId],
+        status: &ClusterStatus,
+        replicas: &Growth,
+    ) -> Result<(), String> {
+        let disks = status.data.iter().map(|server| (server.id, server.used, server.capacity, None));
+        let is_in = |id| {
+            !leaving.contains(&id) && self.map.data_servers.get(&id).is_some_and(|info| info.reweight > 0)
+        };
+        let crush = self.crush();
+        let pools = Vec::from_iter(self.status.pools.iter().filter_map(|(id, state)| {
+            let mut usage = Usage::default();
+            usage.fragments.clone_from(&state.tally.held);
+            Some((
+                state.name.as_str(),
+                Form::new(&crush, self.map.pools.get(id)?, state.policy.as_ref(), is_in),
+                usage,
+            ))
+        }));
+        Model::new(status.full_ratios, disks)
+            .absorbs(replicas, pools.iter().map(|(name, form, usage)| (*name, form.clone(), usage)))
+            .map_err(|why| format!("{why}; add a disk first"))
     }
 
     /// A pool whose stripes may become unreadable if this host and those in maintenance are down.

@@ -31,7 +31,7 @@ pub(crate) mod systemd;
 pub(crate) mod upkeep;
 
 pub(crate) use bootstrap::BootstrapCommand;
-pub(crate) use commands::{DiskCommand, LeaveCommand, MachineCommand};
+pub(crate) use commands::{DiskCommand, LeaveCommand, MachineCommand, forecast};
 pub(crate) use flags::host_name;
 pub(crate) use join::JoinCommand;
 pub(crate) use serve::ServeCommand;

@@ -3,7 +3,7 @@
 use super::commands::free_address;
 use super::{Machine, Server, reachability};
 use crate::admin::{self, Admin, LOOK_EVERY, WRONG_KIND};
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use protocol::DataServerId;
 use protocol::access::machine_of;
 use protocol::fleet::{Adoption, Reply, Request, StoreState};
@@ -42,6 +42,17 @@ impl Store {
             found.filter(|store| store.dir.ends_with(format!("data-{}", store.id))).collect();
         all.sort_by_key(|store| store.id);
         all
+    }
+
+    /// The message about a store that is barred and needed.
+    fn advice(&self) -> String {
+        format!(
+            "{} is the store of data server {}, which was revoked or given up, and may have the only copy of some data; 'zabfs \
+             disk add {} --take-back' uses it again, on a machine with a metadata server",
+            escape_path(&self.dir),
+            self.id,
+            escape_path(self.dir.parent().unwrap_or(&self.dir))
+        )
     }
 
     /// Whether a process of this system runs it.
@@ -87,10 +98,7 @@ impl Store {
                 bail!("{shown}, which runs on {}; if this is a copy, delete it", escape(&host))
             }
             StoreState::Barred { .. } if !takes_back && is_reserved().await? => {}
-            StoreState::Barred { is_needed: true } if !takes_back => bail!(
-                "{shown}, which was revoked or given up, and may have the only copy of some data; --take-back uses it again, on \
-                 a machine with a metadata server"
-            ),
+            StoreState::Barred { is_needed: true } if !takes_back => bail!(self.advice()),
             StoreState::Barred { .. } if !takes_back => {
                 eprintln!(
                     "zabfs: warning: {shown}, which the cluster has given up; delete it once the cluster is healthy"
@@ -134,6 +142,31 @@ impl Store {
     }
 }
 
+/// Whether the cluster has given up a store that may complete data which cannot be read. No store is deleted unless this
+/// says no. `None` if the leader does not tell.
+pub(super) async fn is_needed(admin: &Admin, id: DataServerId, certificate: &str) -> Option<bool> {
+    let ask = async || match admin.fleet(Request::Store(id, certificate.to_owned())).await {
+        Ok(Reply::Store(state)) => Some(state == StoreState::Barred { is_needed: true }),
+        _ => None,
+    };
+    if !ask().await? {
+        return Some(false);
+    }
+    // Every store is needed while groups have not told of their stripes.
+    crate::cold::stripes(admin).await.ok()?;
+    ask().await
+}
+
+/// Refuses if one of this machine's disks has such a store.
+pub(super) async fn check_unneeded(machine: &Machine, disk: &Server) -> anyhow::Result<()> {
+    if let Some(store) = Store::at(&disk.dir, &machine.cluster_file()?.cluster) {
+        let is_needed =
+            is_needed(&Admin::new(&machine.client())?, DataServerId(store.id), &store.certificate).await;
+        ensure!(is_needed != Some(true), store.advice());
+    }
+    Ok(())
+}
+
 /// The machine that has taken over a disk which this one still lists.
 pub(super) fn other_owner(machine: &Machine, server: &Server) -> Option<String> {
     let owner = |dir: PathBuf| machine_of(&PeerIdentity::of_directory(&dir).ok()??.name).map(str::to_owned);
@@ -167,14 +200,19 @@ pub(super) async fn take_all(
             dir: store.dir.clone(),
             listen,
         });
-        let mut is_accepted = own.is_some() && other_owner(machine, &server).is_none();
-        if is_accepted && takes_back {
-            is_accepted = !matches!(
-                store.state(&Admin::new(&machine.client())?, Duration::ZERO).await?,
-                StoreState::Barred { .. }
-            );
-        }
-        if is_accepted || store.adopt(machine, takes_back).await? {
+        let is_own = own.is_some() && other_owner(machine, &server).is_none();
+        let is_barred = is_own
+            && match store.state(&Admin::new(&machine.client())?, Duration::ZERO).await {
+                Err(error) if takes_back => return Err(error),
+                state => matches!(state, Ok(StoreState::Barred { .. })),
+            };
+        let is_taken = (is_own && !is_barred) || store.adopt(machine, takes_back).await?;
+        ensure!(
+            is_taken || !is_barred,
+            "--take-back uses it again, and 'zabfs disk replace {}' drops it",
+            store.id
+        );
+        if is_taken {
             if known.is_none() {
                 reachability::check(machine, &server).await?;
             }

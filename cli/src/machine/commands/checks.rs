@@ -1,6 +1,5 @@
 //! Whether a cluster can do without some servers. Pure.
 
-use fs_client::status_text::bytes;
 use metadata_server::state::forecast::Forecast;
 use protocol::fleet::Hosts;
 use protocol::meta::{ClusterStatus, DataServerStatus, SERVER_DOMAIN};
@@ -31,23 +30,6 @@ pub(super) fn can_spare_disks(
                  those that are down, or lower its size with 'zabfs pool set'",
                 escape(&pool.name),
                 pool.size
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Refuses if one of the servers that would take over has too little room.
-pub(super) fn has_room(status: &ClusterStatus, forecast: &Forecast) -> Result<(), String> {
-    for server in status.data.iter().filter(|server| server.capacity > 0) {
-        let needed = forecast.growth.get(&server.id).map_or(0, |growth| u64::try_from(*growth).unwrap_or(0));
-        let room = status.full_ratios.backfill_until(server.capacity).saturating_sub(server.used);
-        if needed > room {
-            return Err(format!(
-                "{} have to move to data server {}, which has room for {}; add a disk first",
-                bytes(needed),
-                server.id,
-                bytes(room)
             ));
         }
     }

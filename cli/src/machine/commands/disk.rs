@@ -7,7 +7,7 @@ use super::{DryRun, Here};
 use crate::access_command::Listing;
 use crate::admin::LOOK_EVERY;
 use crate::machine::serve::ensure_running;
-use crate::machine::{DEFAULT_DIR, Machine, Server};
+use crate::machine::{DEFAULT_DIR, Machine, Server, stores};
 use crate::runtime;
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Subcommand;
@@ -130,6 +130,7 @@ fn find(machine: &Machine, named: &str) -> anyhow::Result<Server> {
 
 fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) -> anyhow::Result<()> {
     let old = find(machine, old)?;
+    runtime::block_on_local(stores::check_unneeded(machine, &old))?;
     ensure!(
         new.is_some() || fs_client::fuse::mountinfo::top_at(old.mountpoint())?.is_some(),
         "nothing is mounted on {}; mount the new disk there, or name the directory that is to take its place",
@@ -202,6 +203,7 @@ async fn remove(
     successor: Option<&Server>,
     dry: DryRun,
 ) -> anyhow::Result<bool> {
+    stores::check_unneeded(machine, disk).await?;
     let removal =
         Removal::check(&machine.client(), Some(&machine.name), None, &[DataServerId(disk.id)]).await?;
     let is_own = removal.has_disks();
@@ -217,8 +219,8 @@ async fn remove(
         while UdpSocket::bind(disk.listen).is_err() && began.elapsed() < STOP_TIMEOUT {
             tokio::time::sleep(LOOK_EVERY).await;
         }
-        removal.finish().await?;
-        delete(disk);
+        let may_delete = removal.finish().await?;
+        dispose(disk, may_delete);
     } else {
         println!("Data server {} has moved to another machine, and stays there.", disk.id);
     }
@@ -230,7 +232,14 @@ async fn remove(
 }
 
 /// Deletes the directory of a server that the cluster has removed. It may still be writing.
-pub(super) fn delete(server: &Server) {
+pub(super) fn dispose(server: &Server, may_delete: bool) {
+    if !may_delete && server.dir.join("store").exists() {
+        let (dir, disk) = (escape_path(&server.dir), escape_path(server.mountpoint()));
+        return println!(
+            "{dir} is kept, as it may complete data that cannot be read now. 'zabfs disk add {disk} --take-back' uses it again. \
+             Delete it once 'zabfs fsck' passes."
+        );
+    }
     let is_gone = || {
         let is_gone = std::fs::remove_dir_all(&server.dir).is_ok() || !server.dir.exists();
         std::thread::sleep(Duration::from_millis(200));
@@ -276,6 +285,11 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
             capacity,
         }
     };
+    for disk in machine.disks().filter(|_| status.is_some()) {
+        if let Err(advice) = stores::check_unneeded(&machine, disk).await {
+            eprintln!("zabfs: warning: {advice:#}");
+        }
+    }
     let disks: Vec<Disk> = machine.disks().map(describe).collect();
     listing.print(&disks, ["id", "state", "used", "capacity", "address", "mountpoint"], |disk| {
         let size = |size: Option<u64>| size.map_or("-".to_owned(), bytes);

@@ -1,6 +1,6 @@
 //! `zabfs leave`: this machine hands its data over, and forgets its cluster.
 
-use super::disk::delete;
+use super::disk::dispose;
 use super::removal::{Removal, connect, end_maintenance};
 use super::{DryRun, Here};
 use crate::admin::is_revoked;
@@ -31,9 +31,13 @@ impl LeaveCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let mut machine = if self.force { Machine::open(&self.here.dir) } else { self.here.open() }?;
         let is_clone = self.force && runtime::block_on_local(clones::check_original(&machine)).is_err();
+        let mut may_delete = false;
         let is_emptied = !self.force
             && match runtime::block_on_local(hand_over(&machine, self.dry)) {
-                Ok(()) => true,
+                Ok(verdict) => {
+                    may_delete = verdict;
+                    true
+                }
                 Err(error) if is_revoked(&error) && is_locked_out(&machine) => false,
                 Err(error) => {
                     return Err(error
@@ -93,7 +97,7 @@ impl LeaveCommand {
         std::fs::remove_file(machine.dir.join(MACHINE_FILE)).context("cannot remove machine.json")?;
         println!("{} has left its cluster, and can join again.", machine.name);
         if is_emptied {
-            servers.iter().for_each(delete);
+            servers.iter().for_each(|server| dispose(server, may_delete));
         } else {
             let dirs = servers.iter().map(|server| &server.dir).filter(|dir| dir.exists()).chain([&kept]);
             println!("These are kept; delete them once the cluster is known to do without them:");
@@ -110,7 +114,8 @@ fn is_locked_out(machine: &Machine) -> bool {
     })
 }
 
-async fn hand_over(machine: &Machine, dry: DryRun) -> anyhow::Result<()> {
+/// Returns whether the stores of its disks may be deleted.
+async fn hand_over(machine: &Machine, dry: DryRun) -> anyhow::Result<bool> {
     let client = machine.client();
     let (_, status) = connect(&client).await?;
     let names: Vec<String> = machine
@@ -137,19 +142,22 @@ async fn hand_over(machine: &Machine, dry: DryRun) -> anyhow::Result<()> {
             gateway.info.mountpoint
         );
     }
+    for disk in machine.disks() {
+        stores::check_unneeded(machine, disk).await?;
+    }
     let data: Vec<DataServerId> = machine.disks().map(|disk| DataServerId(disk.id)).collect();
     let metadata = machine.metadata.as_ref().map(|server| MetadataServerId(server.id));
     let removal = Removal::check(&client, Some(&machine.name), metadata, &data).await?;
     if dry.dry_run {
-        return Ok(());
+        return Ok(false);
     }
     removal.drain().await?;
-    removal.finish().await?;
+    let may_delete = removal.finish().await?;
     let (admin, status) = connect(&client).await?;
     end_maintenance(&admin, &status, &machine.name).await;
     match admin.fleet(fleet::Request::Leave).await {
         // The revocation may close the connection before it is answered.
         Err(error) if !is_revoked(&error) => Err(error),
-        _ => Ok(()),
+        _ => Ok(may_delete),
     }
 }

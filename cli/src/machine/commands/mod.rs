@@ -16,7 +16,7 @@ pub(crate) use disk::DiskCommand;
 pub(super) use enrollment::enroll;
 pub(crate) use leave::LeaveCommand;
 pub(super) use new_disk::{add_disk, check_disk, free_address};
-pub(super) use removal::forecast;
+pub(crate) use removal::forecast;
 pub(super) use restore::{Restoring, follow};
 
 use super::{DEFAULT_DIR, Machine};

@@ -1,11 +1,12 @@
 //! Taking servers out of a cluster, for `zabfs disk`, `zabfs machine remove` and `zabfs leave`.
 
 use super::DryRun;
-use super::checks::{can_do_without, can_spare_disks, can_spare_metadata, has_room};
+use super::checks::{can_do_without, can_spare_disks, can_spare_metadata};
 use crate::access_command::certificates;
 use crate::admin::{Admin, LOOK_EVERY, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::machine::replace::{of_machine, server_ids};
+use crate::machine::stores;
 use crate::progress::Progress;
 use crate::{cold, data_command, metadata_command};
 use anyhow::{anyhow, bail};
@@ -39,10 +40,7 @@ pub(super) async fn connect(client: &ClientArguments) -> anyhow::Result<(Admin, 
 }
 
 /// Where the data of these servers would go.
-pub(in crate::machine) async fn forecast(
-    admin: &Admin,
-    leaving: &[DataServerId],
-) -> anyhow::Result<Forecast> {
+pub(crate) async fn forecast(admin: &Admin, leaving: &[DataServerId]) -> anyhow::Result<Forecast> {
     let began = Instant::now();
     loop {
         let map = admin.ask(&MetaRequest::SubscribeMap { known: MapEpoch(0) }).await?;
@@ -82,17 +80,13 @@ impl Removal {
         let Reply::Hosts(hosts) = admin.fleet(fleet::Request::Hosts).await? else { bail!(WRONG_KIND) };
         let is_here = |id: &DataServerId| host.zip(hosts.data.get(id)).is_none_or(|(own, now)| own == now);
         let data: Vec<_> = data.iter().copied().filter(is_here).collect();
-        let mut forecast =
-            if data.is_empty() { Forecast::default() } else { forecast(&admin, &data).await? };
+        let forecast = if data.is_empty() { Forecast::default() } else { forecast(&admin, &data).await? };
         let stripes = if data.is_empty() { cold::Stripes::default() } else { cold::stripes(&admin).await? };
-        let fragments = stripes.can_do_without(&data).and(stripes.growth_without(&data));
-        for (server, bytes) in fragments.iter().flatten() {
-            *forecast.growth.entry(*server).or_default() += bytes;
-        }
         can_spare_disks(&status, &hosts, &data)
             .and(can_do_without(&forecast, &data))
-            .and(fragments)
-            .and(has_room(&status, &forecast))
+            .and(stripes.can_do_without(&data))
+            .and(stripes.has_places_without(&data))
+            .and(stripes.has_room_without(&data, &status, &forecast.growth))
             .and(metadata.map_or(Ok(()), |id| can_spare_metadata(&status, id)))
             .map_err(Refused)?;
         let data = data.into_iter().map(|id| (id, hosts.data.contains_key(&id))).collect();
@@ -115,17 +109,19 @@ impl Removal {
         Ok(())
     }
 
-    /// Removes them, once they are drained.
-    pub(super) async fn finish(self) -> anyhow::Result<()> {
+    /// Removes them, once they are drained. Returns whether their stores may be deleted.
+    pub(super) async fn finish(self) -> anyhow::Result<bool> {
+        let mut may_delete = true;
         for (id, _) in self.data {
             // A new leader or primary has to count the fragments again.
             cold::wait_until_empty(&self.admin, id, &mut Progress::new(), || false).await?;
             self.admin.fleet(fleet::Request::Retire(id)).await?;
+            may_delete &= stores::is_needed(&self.admin, id, "").await == Some(false);
         }
-        match self.metadata {
-            Some(id) => metadata_command::ensure_member(&self.client, id, None).await,
-            None => Ok(()),
+        if let Some(id) = self.metadata {
+            metadata_command::ensure_member(&self.client, id, None).await?;
         }
+        Ok(may_delete)
     }
 }
 
