@@ -84,6 +84,9 @@ def test_below_k_fragments():
         assert os.pread(file.fileno(), MIB, 0) == noise(MIB)
     check = run("fsck", "--json")
     assert (check.returncode, [one["path"] for one in json.loads(check.stdout)["findings"]]) == (4, ["/file"])
+    store("other", 1)
+    shell("cp local/other a/file; cmp local/other b/file", HERE)
+    remove("other")
     remove("file")
     until(lambda: used() == 0)
     zabfs("data", "remove", "4")
@@ -97,6 +100,8 @@ def test_lost_fragments_fail_fsck_and_restores():
     shell("for n in 4 5; do cp -a --sparse=always data-$n/store old-$n; done", SERVERS)
     start(4, 5)
     coded("class=ssd cold_class=hdd erasure=2+1", 8)
+    store("cut", 2)
+    at_rest(10 * MIB)
     shell("echo small > a/small; sync a/small", HERE)
     zabfs("snapshot", "create", "/", "before")
 
@@ -109,14 +114,19 @@ def test_lost_fragments_fail_fsck_and_restores():
     start(4, 5)
     check = run("fsck")
     assert check.returncode == 4 and b"have not checked their fragments" in check.stdout
+    shell("truncate -s 0 a/cut", HERE)
     start(2, 3)
-    counted(lambda cold: cold["lost"] == 8 * MIB)
+    counted(lambda cold: cold["lost"] == 10 * MIB)
+    until(lambda: b"past its end" in run("fsck").stdout)
+
+    # Neither change could be finished, so neither begins.
+    shell("dd if=local/cut of=a/file bs=1M seek=8 conv=fsync", HERE)
+    shell("! cp local/cut a/file && ! fallocate -p -o 4M -l 6M a/file && cmp -i 8M:0 a/file local/cut", HERE)
 
     shell("rm a/file a/small; sync a", HERE)
+    assert b"kept as file in snapshot before of /" in run("fsck").stdout
     zabfs("snapshot", "restore", "/", "before", "small")
     assert "/file has chunks with too few fragments" in failure("snapshot", "restore", "/", "before")
-    shell("truncate -s 0 a/file; sync a/file", HERE)
-    until(lambda: b"past its end" in run("fsck").stdout)
 
 
 def test_a_nearly_full_class_takes_no_new_stripes():

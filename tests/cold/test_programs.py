@@ -199,7 +199,7 @@ def test_a_full_pool_converts_refuses_and_deletes():
     assert error.value.errno == errno.ENOSPC
     assert (B / "first").read_bytes() == b"".join(noise(MIB, number) for number in range(first // MIB))
     shell("fallocate -p -o 1 -l 5M a/kept; fallocate -p -o 1 -l 5M local/kept", HERE)
-    configure("erasure=off")
+    assert "not all of its" in configure("erasure=off")
     assert counted(lambda cold: cold["queued"])["coded"] > 0
     shell("rm a/first a/second", HERE)
     at_rest(0)

@@ -22,9 +22,14 @@ pub(crate) const TESTS: &[Row] = &[
     ("cold::bad_blocks_on_many_disks_are_repaired", (300, 300), |scene| {
         run(scene, &layout(3, 2), "test_losses.py", "bad_blocks")
     }),
+    ("cold::changes_that_do_not_fit_are_refused", (300, 300), |scene| space(scene, 3, "do_not_fit")),
+    ("cold::a_store_is_taken_back_by_hand", (300, 300), |scene| space(scene, 6, "by_hand")),
+    ("cold::a_given_up_disk_is_kept_while_files_are_lost", (300, 300), |scene| at(scene, given_up_disk)),
 ];
 
 pub(crate) const LONG_TESTS: &[Row] = &[
+    ("cold::one_writer_fills_a_coded_pool", (300, 300), |scene| space(scene, 3, "one_writer")),
+    ("cold::a_restore_counts_coded_bytes", (300, 300), |scene| space(scene, 3, "a_restore")),
     ("cold::a_full_pool_converts_and_deletes", (300, 300), |scene| {
         let mut options = layout(3, 2);
         options.settings.capacity = Some(256 << 20);
@@ -74,6 +79,13 @@ fn layout(hosts: u32, disks: u32) -> Options {
 /// Runs the tests of a file whose names contain `filter`.
 fn run(scene: &Scene, options: &Options, file: &str, filter: &str) -> anyhow::Result<()> {
     pytest(scene, &*scene.cluster_with(options)?, (file, filter), &[])
+}
+
+/// Runs a test of `test_space.py` on six small stores.
+fn space(scene: &Scene, hosts: u32, filter: &str) -> anyhow::Result<()> {
+    let mut options = layout(hosts, 6 / hosts);
+    options.settings.capacity = Some(1 << 30);
+    run(scene, &options, "test_space.py", filter)
 }
 
 /// `case` is the code, and the servers that are lost.
@@ -176,4 +188,32 @@ fn machines(site: &Site<'_>) -> anyhow::Result<()> {
     node1.wait("[ ! -e stop ]")?;
     node1.run("cat fsx.log; [ ! -e failed ]; zabfs fsck")?;
     verify(&node1)
+}
+
+fn given_up_disk(site: &Site<'_>) -> anyhow::Result<()> {
+    let [node1, node2, node3] = [site.boot("node1")?, site.boot("node2")?, site.boot("node3")?];
+    let token = bootstrap(&node1)?;
+    for node in [&node2, &node3] {
+        node.run("mkdir a b")?;
+        node.serve(&format!("zabfs join {token} --disk a"))?;
+    }
+    wait_until_grown(&node1)?;
+    node1.run(
+        "zabfs pool set data erasure=2+1 cold_after=0; head -c 1M /dev/urandom >file; zabfs fs put file /",
+    )?;
+    node1.wait("zabfs pool show data --json | grep '\"coded\": 1048576'")?;
+    for (node, id) in [(&node2, 2), (&node3, 3)] {
+        node.run(&format!("mv a/data-{id} away; pkill -TERM -f '^[^ ]*zabfs data-server --id={id} '"))?;
+    }
+    node1.wait("zabfs pool show data | grep ^unavailable")?;
+    node1.run("for id in 2 3; do zabfs data lost $id --yes-i-accept-data-loss; done")?;
+    node1.wait("zabfs pool show data | grep ^lost")?;
+
+    node3.run("mv away a/data-3; zabfs disk list 2>&1 | grep -e --take-back")?;
+    for command in ["disk replace a b", "disk replace a b --dry-run", "disk remove a", "disk add a", "leave"]
+    {
+        node3.refuses(&format!("zabfs {command}"), "--take-back")?;
+    }
+    node3.run("zabfs disk add a --take-back")?;
+    node1.wait("zabfs fs cat /file | cmp - file").map(drop)
 }
