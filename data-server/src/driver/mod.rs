@@ -223,6 +223,7 @@ impl Driver {
 
     /// For the heartbeat.
     pub fn report(&self) -> DataServerReport {
+        self.store.follow_file_system();
         let space = self.store.space();
         let groups: Vec<(PgId, PgReport)> =
             self.groups.borrow().iter().filter_map(|(pg, r)| Some((*pg, r.report()?))).collect();

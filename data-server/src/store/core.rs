@@ -254,6 +254,14 @@ impl Core {
         self.state().full_ratio = ratio.clamp(0.0, 1.0);
     }
 
+    pub(super) fn follow_file_system(&self) {
+        let (None, Ok(bytes)) = (self.config.capacity_bytes, self.extents.possible_bytes()) else { return };
+        let (blocks, mut state) = (bytes / BLOCK_BYTES as u64, self.state());
+        if blocks > state.capacity_blocks + state.capacity_blocks / 10 {
+            state.capacity_blocks = blocks;
+        }
+    }
+
     pub(super) fn space(&self) -> Space {
         let state = self.state();
         let limits = state.limits(&self.config);

@@ -167,6 +167,11 @@ impl ExtentFiles {
         self.files_max.saturating_mul(self.file_bytes)
     }
 
+    /// The capacity without a setting: its files, and all that is free less a fiftieth for the index.
+    pub(super) fn possible_bytes(&self) -> io::Result<u64> {
+        Ok((self.disk.free_bytes()? / 50 * 49 + self.bytes()).min(self.bytes_max()))
+    }
+
     /// Whether another file could be made, with so many bytes left in those there are. A yes holds until
     /// [`LOOK_EVERY_BYTES`] of them are taken, or until the next look at the [growth](Self::growth): every write asks, several times.
     pub(super) fn could_grow_at(&self, left: u64) -> bool {

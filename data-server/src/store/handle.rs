@@ -351,6 +351,11 @@ impl Store {
         self.core.is_full()
     }
 
+    /// Raises a capacity that is not configured, if the file system now offers over a tenth more.
+    pub(crate) fn follow_file_system(&self) {
+        self.core.follow_file_system();
+    }
+
     /// Bytes that are free in its files for ordinary transactions, and bytes by which its file system lets these grow.
     pub fn room_on_disk(&self) -> (u64, u64) {
         let space = self.core.space();

@@ -289,19 +289,14 @@ impl Files {
             writer,
             first_header,
             last_seq,
-            capacity_blocks: self.capacity_bytes(disk, config)?.min(self.extents.bytes_max())
-                / BLOCK_BYTES as u64,
+            capacity_blocks: self.capacity_bytes(config)? / BLOCK_BYTES as u64,
         })
     }
 
-    /// Without a setting: all that is free, less a fiftieth for the index.
-    fn capacity_bytes(&self, disk: &dyn Disk, config: &StoreConfig) -> Result<u64, StoreError> {
+    fn capacity_bytes(&self, config: &StoreConfig) -> Result<u64, StoreError> {
         match config.capacity_bytes {
-            Some(bytes) => Ok(bytes),
-            None => {
-                let free = disk.free_bytes().map_err(|e| StoreError::io("ask for free space", &e))?;
-                Ok(free / 50 * 49 + self.extents.bytes())
-            }
+            Some(bytes) => Ok(bytes.min(self.extents.bytes_max())),
+            None => self.extents.possible_bytes().map_err(|e| StoreError::io("ask for free space", &e)),
         }
     }
 }

@@ -77,3 +77,16 @@ fn ordered_operations_find_room_whenever_others_fill_the_file_system() {
         }
     }
 }
+
+#[test]
+fn a_store_that_started_on_a_full_file_system_grows_when_others_free_it() {
+    let disk = SimDisk::new(1);
+    disk.set_free_bytes(100 << 20);
+    let store = open(&disk, StoreConfig { capacity_bytes: None, ..small_config() }).unwrap();
+    let first = store.space().capacity;
+    for (free, grows) in [(0, false), (105 << 20, false), (200 << 20, true)] {
+        disk.set_free_bytes(free);
+        store.follow_file_system();
+        assert_eq!(store.space().capacity != first, grows, "with {free} bytes free");
+    }
+}
