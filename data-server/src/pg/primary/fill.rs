@@ -64,7 +64,7 @@ impl Primary {
             let urgent = peer.needed();
             // The rest of a nearly full disk is for clients: another copy waits until there is room, which it is
             // asked for now and then, unless the group needs it.
-            if has_quorum && peer.waits_for_room() {
+            if (has_quorum && peer.waits_for_room()) || peer.is_overflowing(cx.now, g.settings.retry_ms) {
                 continue;
             }
             while (urgent || self.credit > 0)

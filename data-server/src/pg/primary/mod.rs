@@ -236,7 +236,7 @@ impl Primary {
         let (version, link) = match &message {
             PeerMessage::Refused { version, link } => {
                 let (version, link) = (*version, *link);
-                return self.handle_refusal(g, from, version, link);
+                return self.handle_refusal(g, from, (version, link), cx.now);
             }
             PeerMessage::Hello { .. } | PeerMessage::Stream { .. } | PeerMessage::Committed { .. } => return,
             PeerMessage::Status { version, link, .. }
@@ -352,7 +352,7 @@ impl Primary {
         PgReport { objects, bytes, recovering, recovering_bytes, scrub, waits_for }
     }
 
-    fn handle_refusal(&mut self, g: &mut Group, from: DataServerId, version: u64, link: u64) {
+    fn handle_refusal(&mut self, g: &mut Group, from: DataServerId, (version, link): (u64, u64), now: Tick) {
         if version > g.version() {
             g.outputs.push_back(Output::FetchMap);
         }
@@ -360,6 +360,7 @@ impl Primary {
         if let Stage::Streaming | Stage::Parked = peer.stage {
             // Starts over at the next tick.
             peer.stage = Stage::Probing(Tick(0));
+            peer.refused_at = Some(now);
         }
     }
 

@@ -13,6 +13,9 @@ use crate::pg::comparison::{self, Comparison};
 use crate::pg::group::Group;
 use crate::pg::types::Tick;
 
+/// A full member that has refused bytes gets none for so many times `Settings::retry_ms`.
+const OVERFLOW_PAUSE_FACTOR: u64 = 30;
+
 /// Between two messages that say nothing but how far operations are written everywhere, in milliseconds.
 const TELL_EVERY_MS: u64 = 200;
 
@@ -178,6 +181,8 @@ pub(super) struct Peer {
     pub(super) room: Room,
     /// When it was last asked whether it still is.
     full_asked: Tick,
+    /// When it last broke off a link.
+    pub(super) refused_at: Option<Tick>,
     /// The last split that it executed itself, as far as this primary knows or has told it to.
     pub(super) split_at: Position,
     /// It cannot read the end of its own log.
@@ -221,6 +226,7 @@ impl Peer {
             counting: None,
             room: Room::Plenty,
             full_asked: Tick(0),
+            refused_at: None,
             split_at: Position::default(),
             unreadable: false,
             barrier: 0,
@@ -245,6 +251,13 @@ impl Peer {
     pub(super) fn waits_for_room(&self) -> bool {
         let is_new = self.status.as_ref().is_none_or(|status| status.whole_to() == Position::default());
         self.room != Room::Plenty && is_new && !self.needed() && !mutant!("full-servers-are-filled")
+    }
+
+    /// Whether its backfill pauses, because it is full and has just refused bytes. The backfill does not stop for good, since
+    /// the deletions in it may make room.
+    pub(super) fn is_overflowing(&self, now: Tick, retry_ms: u64) -> bool {
+        let is_recent = |refused_at| now.since(refused_at) < OVERFLOW_PAUSE_FACTOR * retry_ms;
+        self.room == Room::Full && !self.needed() && self.refused_at.is_some_and(is_recent)
     }
 
     /// Starts over with a new link; what was on its way on the old one is void.

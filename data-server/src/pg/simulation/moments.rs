@@ -561,6 +561,23 @@ fn a_full_server_gets_another_copy_once_it_has_room() {
     }
 }
 
+#[test]
+fn a_returning_server_without_room_is_not_flooded() {
+    for seed in seeds(10) {
+        let (mut world, _, [one, _]) = world(seed);
+        world.stop(one, false, Some(4000));
+        world.run_until(3000, |_| false);
+        (60..72).for_each(|inode| world.write_known(inode, inode));
+        world.store(one).capacity = Some(0);
+        world.run_until(11_000, |_| false);
+        let overflows = world.store(one).overflows;
+        assert!((1..8).contains(&overflows), "seed {seed}: {overflows} attempts");
+        world.store(one).capacity = None;
+        assert!(world.run_until(60_000, |world| world.meta.is_healthy()), "seed {seed}");
+        check(&mut world, seed);
+    }
+}
+
 /// A primary that nobody reaches is replaced, and may answer reads until its session has ended.
 #[test]
 fn nobody_takes_over_while_the_old_primary_may_serve() {

@@ -76,6 +76,8 @@ pub(super) struct SimStore {
     pub(super) room: Room,
     /// With a capacity, the room follows from the used bytes instead.
     pub(super) capacity: Option<u64>,
+    /// Transactions that were refused at the capacity, where the reserve ends too.
+    pub(super) overflows: u64,
     /// The disk fails for good with this transaction.
     pub(super) fails_at: Option<u64>,
     /// So many of the next writes get lost or end up in another object's place, chosen by the first number.
@@ -434,7 +436,9 @@ impl PgStore for SimStore {
             return Err(StoreError::Failed("the disk gave up".to_owned()));
         }
         let takes_space = transaction.ops.iter().any(|op| matches!(op, Op::Write { .. }));
-        if self.room() == Room::Full && takes_space && !transaction.use_reserve {
+        let overflows = takes_space && self.capacity.is_some_and(|capacity| self.used() >= capacity);
+        self.overflows += u64::from(overflows);
+        if overflows || (self.room() == Room::Full && takes_space && !transaction.use_reserve) {
             return Err(StoreError::Full { needed: 1, used: 1, capacity: 1 });
         }
         let total = |state: &State| state.objects.values().map(|o| o.allocated_bytes() as i64).sum::<i64>();
