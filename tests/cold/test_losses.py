@@ -109,12 +109,12 @@ def test_lost_fragments_fail_fsck_and_restores():
     for server in (2, 3):
         stop(server)
         until(lambda: run("fsck").returncode == 0)
+    shell("truncate -s 0 a/cut", HERE)
     stop(4, 5)
     shell("for n in 4 5; do rm -r data-$n/store; mv old-$n data-$n/store; done", SERVERS)
     start(4, 5)
     check = run("fsck")
     assert check.returncode == 4 and b"have not checked their fragments" in check.stdout
-    shell("truncate -s 0 a/cut", HERE)
     start(2, 3)
     counted(lambda cold: cold["lost"] == 10 * MIB)
     until(lambda: b"past its end" in run("fsck").stdout)

@@ -2,8 +2,9 @@
 
 use protocol::InodeId;
 use protocol::data::{DataError, DataRequest};
-use protocol::data_call::Versioning;
+use protocol::data_call::{Question, Versioning};
 use protocol::identity::{Fingerprint, PeerIdentity, Role};
+use protocol::ranges::FileRange;
 use protocol::ticket::{Ticket, TicketKey, TicketSecret};
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeSet;
@@ -64,6 +65,13 @@ impl Admission {
             (Some(Versioning::Revert(revert)), DataRequest::Zero { context, .. }) => {
                 self.admit(peer, request)?;
                 self.check_snapshot(peer, context.object.inode, revert.snapshot, revert.ticket)
+            }
+            (Some(Versioning::Survey(survey)), DataRequest::List { .. })
+                if survey.question == Question::Lost =>
+            {
+                let FileRange { inode, ticket, .. } = survey.range;
+                let is_admitted = self.key()?.admits_reader(&peer.fingerprint, inode, ticket);
+                if is_admitted { Ok(()) } else { Err(DataError::WrongTicket(inode)) }
             }
             (Some(Versioning::Survey(survey)), DataRequest::List { .. }) => {
                 self.check_snapshot(peer, survey.range.inode, survey.snapshot, survey.range.ticket)
