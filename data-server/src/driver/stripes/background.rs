@@ -38,9 +38,14 @@ async fn work(driver: &Rc<Driver>, lane: Lane, is_extra: bool) -> Result<(), Sto
             continue;
         }
         let load = |urgency| {
-            if urgency == Urgency::Rebuild(0) { 0.0 } else { driver.pace.borrow_mut().load(now().0) }
+            if matches!(urgency, Urgency::Rebuild(0) | Urgency::Hurried) {
+                0.0
+            } else {
+                driver.pace.borrow_mut().load(now().0)
+            }
         };
-        let is_mine = |urgency| !is_extra || (urgency < Urgency::Conversion && load(urgency) == 0.0);
+        let is_repair = |urgency| urgency < Urgency::Conversion && urgency != Urgency::Hurried;
+        let is_mine = |urgency| !is_extra || (is_repair(urgency) && load(urgency) == 0.0);
         let Some((urgency, pg)) = most_urgent(driver, lane, last).filter(|(urgency, _)| is_mine(*urgency))
         else {
             sleep(TICK).await;
@@ -52,12 +57,11 @@ async fn work(driver: &Rc<Driver>, lane: Lane, is_extra: bool) -> Result<(), Sto
             _ = timeout(IDLE_INTERVAL, driver.stripes.stepped.notified()).await;
         }
         let job = match urgency {
-            Urgency::Conversion => Job::Conversion,
+            Urgency::Hurried | Urgency::Conversion => Job::Conversion,
             Urgency::Scrub => Job::Scrub,
             Urgency::Rebuild(_) | Urgency::Upkeep | Urgency::Move => Job::Recovery,
         };
-        let is_hurried = driver.groups.borrow().get(&pg).is_some_and(|replica| replica.is_hurried());
-        let load = if is_hurried && urgency == Urgency::Conversion { 0.0 } else { load(urgency) };
+        let load = load(urgency);
         let rest = driver.pace.borrow().rest(job, load, began.elapsed());
         sleep(rest.max(POLL_INTERVAL)).await;
         last = Some(pg);

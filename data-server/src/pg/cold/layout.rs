@@ -300,6 +300,17 @@ impl Placer {
                 }
             }
         }
+        // Ranking by weight gives small disks more than their share, so a full one hands fragments on. Those that return stop
+        // at the backfill limit, and start no new round.
+        if is_settled && moves.is_empty() && stripe.k() > 1 {
+            let roomy = layout.takers(&ranked, |_| Fullness::Plenty);
+            let relief = |index: usize| {
+                seats[index].filter(|own| layout.fullness(*own) == Fullness::Full)?;
+                let fits = |server: &&DataServerId| layout.disks.fits(**server, others(&seats, index), limit);
+                Some((index, *roomy.iter().find(fits)?))
+            };
+            moves.extend((0..seats.len()).find_map(relief));
+        }
         moves
     }
 

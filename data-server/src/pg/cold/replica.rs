@@ -28,6 +28,8 @@ pub(crate) enum Urgency {
     Rebuild(u8),
     /// Keeping track of stripes, and deleting fragments.
     Upkeep,
+    /// Conversion for a group with a member that is nearly full.
+    Hurried,
     Move,
     Conversion,
     Scrub,
@@ -66,11 +68,6 @@ impl Replica {
 
     pub(crate) fn is_busy_in(&self, lane: Lane) -> bool {
         matches!(&self.role, Role::Primary(primary) if primary.cold.is_busy_in(lane))
-    }
-
-    /// Whether its conversion gets all the time, because a member is nearly full.
-    pub(crate) fn is_hurried(&self) -> bool {
-        matches!(&self.role, Role::Primary(primary) if primary.cold.is_hurried)
     }
 
     /// A task of this group has ended.

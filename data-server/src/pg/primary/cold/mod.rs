@@ -68,7 +68,7 @@ pub(in crate::pg) struct Cold {
     /// Chunks whose version is at most this are cold.
     cold_upto: u64,
     /// A member is nearly full.
-    pub(in crate::pg) is_hurried: bool,
+    is_hurried: bool,
     scan: Scan,
     queue: Queue,
     work: Option<(Work, Urgency, Tick)>,
@@ -146,11 +146,15 @@ pub(in crate::pg) fn wanted(p: &Primary, g: &Group, lane: Lane, now: Tick) -> Op
     match lane {
         Lane::Scan => scan::wanted(&p.cold, now),
         Lane::Audit => p.cold.audit.wanted(now),
-        Lane::Job => p.cold.queue.due(now).find(|urgency| match urgency {
-            Urgency::Upkeep => are_all_certain(p, g),
-            Urgency::Conversion => is_clean(p, g),
-            _ => p.has_quorum(g) && p.peers.values().all(|peer| !peer.needed() || peer.is_whole()),
-        }),
+        Lane::Job => {
+            let possible = p.cold.queue.due(now).filter(|urgency| match urgency {
+                Urgency::Upkeep => are_all_certain(p, g),
+                Urgency::Conversion => is_clean(p, g),
+                _ => p.has_quorum(g) && p.peers.values().all(|peer| !peer.needed() || peer.is_whole()),
+            });
+            let hurries = |urgency| urgency == Urgency::Conversion && p.cold.is_hurried;
+            possible.map(|urgency| if hurries(urgency) { Urgency::Hurried } else { urgency }).min()
+        }
     }
 }
 
@@ -209,6 +213,7 @@ impl Turn<'_, '_> {
         let Some(urgency) = wanted(self.p, self.g, lane, self.cx.now).filter(|_| self.cx.leased()) else {
             return;
         };
+        let urgency = if urgency == Urgency::Hurried { Urgency::Conversion } else { urgency };
         let deadline = Tick(self.cx.now.0 + DEADLINE_FACTOR * self.g.settings.retry_ms);
         let layout = self.placer().layout;
         let mut chunks =

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 pub(super) const RECORDS_PER_STEP: usize = if cfg!(test) { 5 } else { 64 };
 const CHUNKS_PER_STEP: usize = 4 * RECORDS_PER_STEP;
-/// The walk through the index pauses so many times as long as it took.
+/// The walk through the index pauses so many times as long as it took, unless space is running out.
 const PAUSE_FACTOR: u64 = 4;
 /// Unreadable records are tried again after so many times `Settings::retry_ms`.
 const UNREADABLE_FACTOR: u64 = 60;
@@ -96,7 +96,8 @@ pub(super) fn wanted(cold: &Cold, now: Tick) -> Option<Urgency> {
     match () {
         () if now < cold.scan.not_before => None,
         () if needs_count(cold, now) => Some(Urgency::Upkeep),
-        () => (is_behind(cold) && cold.scan.next_walk <= now).then_some(Urgency::Conversion),
+        () if !is_behind(cold) || now < cold.scan.next_walk => None,
+        () => Some(if cold.is_hurried { Urgency::Hurried } else { Urgency::Conversion }),
     }
 }
 
@@ -159,11 +160,11 @@ fn walk_page(t: &mut Turn<'_, '_>) -> Judged<()> {
     for object in due {
         t.load(object)?.iter().for_each(|chunk| t.examine(chunk));
     }
-    let scan = &mut t.p.cold.scan;
+    let (factor, scan) = (if t.p.cold.is_hurried { 0 } else { PAUSE_FACTOR }, &mut t.p.cold.scan);
     scan.walk = page.get(CHUNKS_PER_STEP - 1).map(|(last, _)| Walk { after: Some(*last), ..walk });
     if scan.walk.is_none() {
         scan.examined = walk.upto;
-        scan.next_walk = Tick(now.0 + t.g.settings.retry_ms.max(PAUSE_FACTOR * now.since(walk.began)));
+        scan.next_walk = Tick(now.0 + t.g.settings.retry_ms.max(factor * now.since(walk.began)));
     }
     Ok(())
 }

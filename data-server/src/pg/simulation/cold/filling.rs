@@ -55,8 +55,7 @@ fn verify_files(world: &mut World, seed: u64, files: u64) {
         assert_eq!(crc, Ok(crc32c(&[file as u8; BYTES as usize])), "seed {seed}: file {file}");
     }
     for id in world.ids() {
-        let store = world.store(id);
-        assert!(Some(store.used()) <= store.capacity, "seed {seed}: server {id} overflows");
+        assert_eq!(world.store(id).overflows, 0, "seed {seed}: server {id}");
     }
 }
 

@@ -14,6 +14,8 @@ fn a_rebuild_passes_a_disk_that_refuses_it() {
         let dead =
             [0, 4].map(DataServerId).into_iter().find(|id| holds(&world, *id)).expect("each host has one");
         let small = DataServerId(4 - dead.0);
+        // A conversion that the members have not heard of would be repeated, and may pass the limit.
+        world.run_until(1000, |_| false);
         let before = world.fragments_on(small);
         world.store(small).room = Room::Little;
         world.cold().knows_room = seed.is_multiple_of(2);

@@ -378,6 +378,9 @@ impl World {
                     self.at(delay, Event::Cold(ColdEvent::Computed(server, pg)));
                 }
                 Task::Call { to, request, payload, answer } => {
+                    if self.trace {
+                        println!("{} server {server} calls {to}: {request:?}", self.now);
+                    }
                     self.cold().note_call(&request, &payload);
                     let (caller, incarnation) =
                         (Some(Caller { server, pg, answer }), self.nodes[&to].incarnation);
