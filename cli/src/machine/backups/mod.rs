@@ -6,6 +6,8 @@ use super::{Machine, known_settings};
 use crate::admin::Admin;
 use crate::{metadata_backup_command, runtime};
 use anyhow::{Context as _, ensure};
+use metadata_server::backup::BackupError;
+use metadata_server::backup::format::{BackupReader, verify};
 use protocol::fleet::Request;
 use protocol::settings::{BACKUP_DIR, BACKUP_INTERVAL, BACKUP_KEEP, retention_seconds};
 use protocol::text::escape_path;
@@ -27,11 +29,17 @@ pub(super) struct Shelf {
     prefix: String,
     /// The directories of this machine's servers.
     servers: Vec<PathBuf>,
+    /// Reads a whole backup.
+    verify: fn(&Path) -> Result<(), BackupError>,
 }
 
 impl Shelf {
     pub(super) fn of(machine: &Machine) -> anyhow::Result<Self> {
-        let setting = PathBuf::from(known_settings(&machine.dir).of(BACKUP_DIR));
+        Self::at(machine, known_settings(&machine.dir).of(BACKUP_DIR).into())
+    }
+
+    /// A relative `setting` means the default directory.
+    fn at(machine: &Machine, setting: PathBuf) -> anyhow::Result<Self> {
         let server =
             machine.metadata.as_ref().context("only machines with a metadata server make backups")?;
         let cluster: String = machine.cluster_file()?.cluster.chars().take(8).collect();
@@ -42,6 +50,7 @@ impl Shelf {
             is_default,
             prefix: format!("{cluster}-{}-", machine.name),
             servers: super::server_dirs(&machine.dir),
+            verify: |path| verify(path).map(drop),
         })
     }
 
@@ -101,27 +110,44 @@ impl Shelf {
     fn kept(&self, now: SystemTime) -> Vec<(Kept, PathBuf)> {
         let kept = |(time, path): (SystemTime, PathBuf)| {
             let age = now.duration_since(time).unwrap_or(Duration::from_secs(u32::MAX.into()));
-            Some((Kept { age, bytes: path.metadata().ok()?.len() }, path))
+            let generation = BackupReader::open(&path).ok().map(|reader| reader.head().generation);
+            Some((Kept { age, bytes: path.metadata().ok()?.len(), generation }, path))
         };
         let mut all: Vec<_> = self.list().into_iter().rev().filter_map(kept).collect();
         all.sort_by_key(|(kept, _)| kept.age);
         all
     }
 
-    /// Removes what is beyond the retention, and leaves room for `coming` bytes if it can. Each file was verified before it got
-    /// its name, and the newest stays.
-    fn thin(&self, retention: Retention, now: SystemTime, coming: u64) -> std::io::Result<()> {
+    /// Removes what is beyond the retention, and leaves room for `coming` bytes if it can. The newest stays. It was verified
+    /// before it got its name, and is verified again before it becomes the only one of its generation.
+    fn thin(&self, retention: Retention, now: SystemTime, coming: u64) -> anyhow::Result<()> {
         // Two threads would each choose another one.
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = TURN.lock();
-        let (kept, paths): (Vec<_>, Vec<_>) = self.kept(now).into_iter().unzip();
-        if kept.len() < 2 {
-            return Ok(());
-        }
-        for index in retention.surplus(&kept, self.disk()?, coming) {
-            match fs::remove_file(&paths[index]) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-                _ => tracing::debug!("{} is removed", escape_path(&paths[index])),
+        let remove = |path: &Path, why: &str| match fs::remove_file(path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+            _ => {
+                tracing::info!("the backup {} is removed: {why}", escape_path(path));
+                Ok(())
+            }
+        };
+        while self.list().len() > 1 {
+            let (kept, paths): (Vec<_>, Vec<_>) = self.kept(now).into_iter().unzip();
+            let surplus = retention.surplus(&kept, self.disk()?, coming);
+            let has_twin = (1..kept.len())
+                .any(|index| !surplus.contains(&index) && kept[index].generation == kept[0].generation);
+            match if surplus.is_empty() || has_twin { Ok(()) } else { (self.verify)(&paths[0]) } {
+                Err(error @ (BackupError::Damaged { .. } | BackupError::Foreign { .. })) => {
+                    tracing::error!("{error}");
+                    remove(&paths[0], "it is damaged")?;
+                }
+                verdict => {
+                    verdict?;
+                    for index in surplus {
+                        remove(&paths[index], "there are too many, or too little room")?;
+                    }
+                    break;
+                }
             }
         }
         Ok(())
@@ -155,12 +181,19 @@ pub(super) fn start(dir: &Path) {
     // Apart, as a backup can take longer than the namespace needs to fill the disk.
     std::thread::spawn(move || {
         loop {
-            if let Some((machine, retention, _)) = schedule(&watched)
-                && let Ok(shelf) = Shelf::of(&machine)
-                && let Err(error) = shelf.thin(retention, SystemTime::now(), 0)
-            {
-                tracing::error!("cannot remove old backups from {}: {error}", escape_path(&shelf.dir));
-                std::thread::sleep(RETRY_DELAY);
+            if let Some((machine, retention, _)) = schedule(&watched) {
+                // The default directory may have backups from before the setting.
+                let default = Shelf::at(&machine, PathBuf::new());
+                for shelf in Shelf::of(&machine).into_iter().filter(|shelf| !shelf.is_default).chain(default)
+                {
+                    if let Err(error) = shelf.thin(retention, SystemTime::now(), 0) {
+                        tracing::error!(
+                            "cannot remove old backups from {}: {error}",
+                            escape_path(&shelf.dir)
+                        );
+                        std::thread::sleep(RETRY_DELAY);
+                    }
+                }
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -199,16 +232,43 @@ fn back_up_if_due(machine: &Machine, retention: Retention) -> anyhow::Result<()>
 mod tests {
     use super::*;
 
-    #[test]
-    fn retention_keeps_the_newest_and_what_is_not_its_own() -> anyhow::Result<()> {
-        let dir = tempfile::tempdir()?;
-        let shelf = Shelf {
-            dir: dir.path().to_owned(),
+    /// Only empty files are whole.
+    fn shelf(dir: &Path) -> Shelf {
+        let verify = |path: &Path| match fs::read(path).is_ok_and(|bytes| bytes.is_empty()) {
+            true => Ok(()),
+            false => {
+                Err(BackupError::Damaged { path: path.to_owned(), offset: 0, why: "it has rotted".into() })
+            }
+        };
+        Shelf {
+            dir: dir.to_owned(),
             is_default: false,
             prefix: "ab-node-".into(),
             servers: Vec::new(),
-        };
-        let at = |seconds: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            verify,
+        }
+    }
+
+    fn at(seconds: u64) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn the_last_whole_backup_outlives_newer_damaged_ones() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let shelf = shelf(dir.path());
+        for (time, contents) in [(100, ""), (200, ""), (300, "rot"), (400, "rot")] {
+            fs::write(shelf.path_for(at(time)), contents)?;
+        }
+        shelf.thin(Retention { keep: 1, interval: Duration::from_secs(100) }, at(450), 0)?;
+        assert_eq!(shelf.list(), [(at(200), shelf.path_for(at(200)))]);
+        Ok(())
+    }
+
+    #[test]
+    fn retention_keeps_the_newest_and_what_is_not_its_own() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let shelf = shelf(dir.path());
         for name in ["ab-node-notes.bak", "ab-node-2-1970-01-01T00.00.01Z.bak"] {
             fs::write(dir.path().join(name), "")?;
         }

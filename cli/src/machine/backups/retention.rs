@@ -8,12 +8,16 @@ pub(super) const LEFT_FREE_BYTES: u64 = 320 << 20;
 const SHARE: u64 = 4;
 /// They give way when less than one part in so many is free, so that a growing namespace finds room before it needs it.
 const HEADROOM: u64 = 8;
+/// The last backup before a restore stays up to this age. It may be newer than the one that was restored.
+const SUPERSEDED_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 /// One backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Kept {
     pub(super) age: Duration,
     pub(super) bytes: u64,
+    /// The cluster's generation, which every restore raises. `None` if its head cannot be read.
+    pub(super) generation: Option<u64>,
 }
 
 /// The disk that has the backups.
@@ -42,13 +46,21 @@ pub(super) struct Retention {
 impl Retention {
     /// The indices of those to remove. `kept` begins with the newest, which stays. `coming` bytes are about to be written.
     pub(super) fn surplus(&self, kept: &[Kept], disk: Disk, coming: u64) -> Vec<usize> {
-        let mut left: Vec<usize> = (0..kept.len()).collect();
+        let newest = kept.iter().find_map(|backup| backup.generation);
+        let is_superseded = |backup: &Kept| {
+            backup.generation.is_some() && backup.generation < newest && backup.age < SUPERSEDED_AGE_MAX
+        };
+        let spared = kept.iter().position(is_superseded).filter(|_| self.keep > 1);
+        let (keep, mut left) = (
+            self.keep - usize::from(spared.is_some()),
+            Vec::from_iter((0..kept.len()).filter(|index| Some(*index) != spared)),
+        );
         let (mut removed, mut free) = (Vec::new(), disk.free);
         let (share, headroom) =
             if disk.is_shared { (disk.bytes / SHARE, disk.bytes / HEADROOM) } else { (u64::MAX, 0) };
         while left.len() > 1 {
-            let bytes: u64 = left.iter().map(|index| kept[*index].bytes).sum();
-            if left.len() <= self.keep && bytes <= share && free >= disk.floor() + headroom + coming {
+            let bytes: u64 = left.iter().chain(&spared).map(|index| kept[*index].bytes).sum();
+            if left.len() <= keep && bytes <= share && free >= disk.floor() + headroom + coming {
                 break;
             }
             let ages: Vec<Duration> = left.iter().map(|index| kept[*index].age).collect();
@@ -92,7 +104,7 @@ mod tests {
             (Retention { keep, interval: HOUR }, Vec::<Kept>::new(), Vec::new());
         for hour in 0..hours {
             kept.iter_mut().for_each(|backup| backup.age += HOUR);
-            kept.insert(0, Kept { age: Duration::ZERO, bytes: GIB });
+            kept.insert(0, Kept { age: Duration::ZERO, bytes: GIB, generation: Some(0) });
             let free = bytes.saturating_sub(used(hour) + kept.len() as u64 * GIB);
             let surplus = retention.surplus(&kept, Disk { bytes, free, is_shared }, 0);
             kept =
@@ -122,8 +134,27 @@ mod tests {
     }
 
     #[test]
+    fn the_last_backup_before_a_restore_stays_for_a_week() {
+        let surplus = |keep, hours: u32| {
+            let kept = [(0, 1), (1, 1), (hours, 0), (hours + 1, 0)].map(|(hours, generation)| Kept {
+                age: HOUR * hours,
+                bytes: GIB,
+                generation: Some(generation),
+            });
+            let full = Disk { bytes: 5 * GIB, free: 0, is_shared: true };
+            let mut surplus = Retention { keep, interval: HOUR }.surplus(&kept, full, 5 * GIB);
+            surplus.sort_unstable();
+            surplus
+        };
+        assert_eq!(surplus(24, 48), [1, 3]);
+        assert_eq!(surplus(24, 200), [1, 2, 3]);
+        assert_eq!(surplus(1, 48), [1, 2, 3]);
+    }
+
+    #[test]
     fn a_full_disk_of_their_own_makes_room_for_the_next() {
-        let kept: Vec<Kept> = (0..5).map(|hours| Kept { age: HOUR * hours, bytes: GIB }).collect();
+        let kept: Vec<Kept> =
+            (0..5).map(|hours| Kept { age: HOUR * hours, bytes: GIB, generation: Some(0) }).collect();
         let disk = Disk { bytes: 5 * GIB, free: 0, is_shared: false };
         assert_eq!(Retention { keep: 24, interval: HOUR }.surplus(&kept, disk, 2 * GIB).len(), 2);
     }
