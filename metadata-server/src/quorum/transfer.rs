@@ -55,6 +55,12 @@ pub(super) struct Progress {
     pub(super) lacks: AtomicU64,
 }
 
+impl Progress {
+    pub(super) fn lacks_room(&self) -> bool {
+        self.lacks.load(Ordering::Relaxed) > 0
+    }
+}
+
 /// Sends what the follower lacks of `source`. Never ends if that has no room: it asks again in a while.
 pub(super) async fn send(
     connection: Connection,

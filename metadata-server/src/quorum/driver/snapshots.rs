@@ -82,7 +82,9 @@ impl Driver {
             Source::Transfer(source, offer) => {
                 let mut catch_ups = self.quorum.inner.catch_ups.borrow_mut();
                 let (attempts, progress) = match catch_ups.remove(&to) {
-                    Some(CatchUp::State { attempts, progress, .. }) => (attempts + 1, progress),
+                    Some(CatchUp::State { attempts, progress, .. }) => {
+                        (attempts + u32::from(!progress.lacks_room()), progress)
+                    }
                     _ => (1, Arc::default()),
                 };
                 catch_ups
