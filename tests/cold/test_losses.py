@@ -126,7 +126,7 @@ def test_lost_fragments_fail_fsck_and_restores():
     shell("rm a/file a/small; sync a", HERE)
     assert b"kept as file in snapshot before of /" in run("fsck").stdout
     zabfs("snapshot", "restore", "/", "before", "small")
-    assert "/file has chunks with too few fragments" in failure("snapshot", "restore", "/", "before")
+    assert "/file has chunks with too few fragments" in failure("snapshot", "restore", "/", "before", "file")
 
 
 def test_a_nearly_full_class_takes_no_new_stripes():
