@@ -15,6 +15,8 @@ pub(super) const INODE: u64 = 50;
 /// A healthy group without clients that holds two objects; its primary and the two other members.
 pub(super) fn world(seed: u64) -> (World, DataServerId, [DataServerId; 2]) {
     let mut world = World::new(seed, 3, 1, Faults::NONE);
+    // A member that misses the last word of a commit leaves its reads to the primary.
+    world.is_lossless = true;
     world.meta.chunk_size = 1 << 16;
     world.clients.stopping = true;
     assert!(world.run_until(20_000, |world| world.meta.is_healthy()), "seed {seed}");

@@ -267,6 +267,8 @@ pub(super) struct World {
     pub(super) garbled_answers: u32,
     /// Tell everything (`TRACE=1` in the environment).
     trace: bool,
+    /// No message between servers vanishes by chance.
+    pub(super) is_lossless: bool,
 }
 
 fn settings(log_max: usize, fill_objects_max: usize) -> Settings {
@@ -328,6 +330,7 @@ impl World {
             cluster_version: protocol::version::NEWEST,
             garbled_answers: 0,
             trace: std::env::var("TRACE").is_ok(),
+            is_lossless: false,
         };
         for id in 0..servers {
             let id = DataServerId(id);

@@ -257,7 +257,7 @@ impl World {
     ) {
         let key = pair(from, to);
         let silent = self.silent.get(&(from, to)).is_some_and(|until| *until > self.now);
-        if self.cut.contains(&key) || silent || self.rng.chance(1) {
+        if self.cut.contains(&key) || silent || (self.rng.chance(1) && !self.is_lossless) {
             return;
         }
         let payload = self.damaged_on_the_way(&message, payload);
