@@ -281,7 +281,9 @@ impl Core {
         let space = self.space();
         let left = space.preallocated.saturating_sub(space.used + space.releasing);
         let is_stuck = || !self.extents.could_grow_at(left);
-        space.used >= space.full_at || !self.index.has_space() || (left < kept_bytes(&space) && is_stuck())
+        // Without any file nothing is kept, and nothing fits.
+        let is_short = left < kept_bytes(&space).max(1);
+        space.used >= space.full_at || !self.index.has_space() || (is_short && is_stuck())
     }
 
     /// Orders a transaction and makes it visible. With `write_now`, one that fits the journal is also written to it by

@@ -90,3 +90,14 @@ fn a_store_that_started_on_a_full_file_system_grows_when_others_free_it() {
         assert_eq!(store.space().capacity != first, grows, "with {free} bytes free");
     }
 }
+
+#[test]
+fn a_store_without_room_for_its_first_file_is_full() {
+    let disk = SimDisk::new(1);
+    // The index has its 64 MiB, and a file takes 1 MiB.
+    disk.set_free_bytes((65 << 20) - 1);
+    let store = open(&disk, small_config()).unwrap();
+    assert!(store.is_full());
+    disk.set_free_bytes(65 << 20);
+    assert!(!store.is_full());
+}
