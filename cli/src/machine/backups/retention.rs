@@ -46,14 +46,10 @@ pub(super) struct Retention {
 impl Retention {
     /// The indices of those to remove. `kept` begins with the newest, which stays. `coming` bytes are about to be written.
     pub(super) fn surplus(&self, kept: &[Kept], disk: Disk, coming: u64) -> Vec<usize> {
-        let newest = kept.iter().find_map(|backup| backup.generation);
-        let is_superseded = |backup: &Kept| {
-            backup.generation.is_some() && backup.generation < newest && backup.age < SUPERSEDED_AGE_MAX
-        };
-        let spared = kept.iter().position(is_superseded).filter(|_| self.keep > 1);
+        let spared = self.spared(kept);
         let (keep, mut left) = (
-            self.keep - usize::from(spared.is_some()),
-            Vec::from_iter((0..kept.len()).filter(|index| Some(*index) != spared)),
+            self.keep - spared.len(),
+            Vec::from_iter((0..kept.len()).filter(|index| !spared.contains(index))),
         );
         let (mut removed, mut free) = (Vec::new(), disk.free);
         let (share, headroom) =
@@ -69,6 +65,15 @@ impl Retention {
             removed.push(index);
         }
         removed
+    }
+
+    /// The last backup before each recent restore. If `keep` has no room for all, the earliest restores count: they replaced
+    /// the most.
+    fn spared(&self, kept: &[Kept]) -> Vec<usize> {
+        let known = Vec::from_iter((0..kept.len()).filter(|index| kept[*index].generation.is_some()));
+        let last = known.windows(2).filter(|pair| kept[pair[1]].generation < kept[pair[0]].generation);
+        let recent = last.map(|pair| pair[1]).filter(|index| kept[*index].age < SUPERSEDED_AGE_MAX);
+        recent.rev().take(self.keep.saturating_sub(1)).collect()
     }
 
     /// The one whose loss leaves the smallest gap for its age, so that gaps grow with age. So many backups reach back for the
@@ -134,21 +139,21 @@ mod tests {
     }
 
     #[test]
-    fn the_last_backup_before_a_restore_stays_for_a_week() {
-        let surplus = |keep, hours: u32| {
-            let kept = [(0, 1), (1, 1), (hours, 0), (hours + 1, 0)].map(|(hours, generation)| Kept {
-                age: HOUR * hours,
-                bytes: GIB,
-                generation: Some(generation),
-            });
-            let full = Disk { bytes: 5 * GIB, free: 0, is_shared: true };
-            let mut surplus = Retention { keep, interval: HOUR }.surplus(&kept, full, 5 * GIB);
-            surplus.sort_unstable();
-            surplus
-        };
-        assert_eq!(surplus(24, 48), [1, 3]);
-        assert_eq!(surplus(24, 200), [1, 2, 3]);
-        assert_eq!(surplus(1, 48), [1, 2, 3]);
+    fn the_last_backup_before_each_restore_stays_for_a_week() {
+        let surplus =
+            |keep, hours: u32| {
+                let kept = [(0, 2), (1, 2), (2, 1), (hours, 0), (hours + 1, 0)].map(|(hours, generation)| {
+                    Kept { age: HOUR * hours, bytes: GIB, generation: Some(generation) }
+                });
+                let full = Disk { bytes: 5 * GIB, free: 0, is_shared: true };
+                let mut surplus = Retention { keep, interval: HOUR }.surplus(&kept, full, 5 * GIB);
+                surplus.sort_unstable();
+                surplus
+            };
+        assert_eq!(surplus(24, 48), [1, 4]);
+        assert_eq!(surplus(2, 48), [1, 2, 4]);
+        assert_eq!(surplus(24, 200), [1, 3, 4]);
+        assert_eq!(surplus(1, 48), [1, 2, 3, 4]);
     }
 
     #[test]

@@ -242,7 +242,10 @@ fn examine(server: &Server) -> Directory {
 fn latest(machine: &Machine) -> anyhow::Result<PathBuf> {
     let shelf = Shelf::of(machine)?;
     let newest = shelf.list().pop().map(|(_, file)| file);
-    newest.with_context(|| format!("{} has no scheduled backup; name a file", escape_path(&shelf.dir)))
+    let newest = newest
+        .with_context(|| format!("{} has no scheduled backup; name a file", escape_path(&shelf.dir)))?;
+    println!("The newest backup is {}.", escape_path(&newest));
+    Ok(newest)
 }
 
 /// A backup of what this machine's stopped metadata server has. It stays beside the scheduled ones.
