@@ -80,6 +80,15 @@ pub(crate) struct ServerCommand {
     /// Seconds to wait at most until the change can be made, and again until it is on enough disks
     #[arg(long, value_name = "SECONDS", default_value_t = TIMEOUT_S, value_parser = units::seconds::<u64>)]
     timeout: u64,
+    /// The timeout does not run while the server is catching up.
+    #[arg(skip)]
+    awaits_catch_up: bool,
+}
+
+/// The leader's warning that a server is being sent the log or the state.
+pub(crate) fn catch_up_of(warnings: Vec<String>, id: u32) -> Option<String> {
+    let starts = ["is receiving", "is catching up"].map(|verb| format!("metadata server {id} {verb}"));
+    warnings.into_iter().find(|warning| starts.iter().any(|start| warning.starts_with(start)))
 }
 
 impl MetadataCommand {
@@ -155,6 +164,11 @@ impl ReplaceCommand {
 }
 
 impl ServerCommand {
+    /// For the commands of machines, which have no `--timeout`.
+    fn for_machine(client: &ClientArguments, id: MetadataServerId) -> Self {
+        Self { client: client.clone(), id: id.0, timeout: TIMEOUT_S, awaits_catch_up: true }
+    }
+
     /// Asks for a change until it is made, and waits until it is settled. `is_reached`: the members are as they are to
     /// be, for an answer that was lost.
     async fn change(
@@ -171,14 +185,14 @@ impl ServerCommand {
         change: MetadataChange,
         is_reached: impl Fn(&MetadataServers) -> bool,
     ) -> anyhow::Result<()> {
-        let (began, patience) = (Instant::now(), Duration::from_secs(self.timeout));
+        let (mut began, patience) = (Instant::now(), Duration::from_secs(self.timeout));
         let mut first = members(admin).await?.version;
         let mut told: Option<(String, Instant)> = None;
         loop {
             let reply = admin.ask(&MetaRequest::ChangeMetadataServers(change.clone())).await?;
             let MetaReply::MetadataServers(answer) = reply else { bail!(WRONG_KIND) };
             admin.learn(&answer);
-            let Some(refused) = answer.refused.clone() else {
+            let Some(mut refused) = answer.refused.clone() else {
                 // As it was when the change was proposed.
                 first = answer.version;
                 break;
@@ -188,11 +202,18 @@ impl ServerCommand {
                 break;
             }
             ensure!(refused.passing, "{}", refused.why);
+            if self.awaits_catch_up
+                && let Ok(status) = admin.leader_status().await
+                && let Some(progress) = catch_up_of(status.warnings, self.id)
+            {
+                (began, refused.why) = (Instant::now(), progress);
+            }
             ensure!(
                 began.elapsed() < patience,
-                "{}; gave up after {} s (--timeout)",
+                "{}; gave up after {} s{}",
                 refused.why,
-                self.timeout
+                self.timeout,
+                if self.awaits_catch_up { "" } else { " (--timeout)" }
             );
             if told.as_ref().is_none_or(|(why, at)| *why != refused.why && at.elapsed() >= TELL_EVERY) {
                 eprintln!("waiting: {}", refused.why);
@@ -251,14 +272,12 @@ pub(crate) async fn ensure_member(
     }
     admin.learn(&now);
     let change = address.map_or(MetadataChange::Remove { id }, |address| MetadataChange::Add { id, address });
-    ServerCommand { client: client.clone(), id: id.0, timeout: TIMEOUT_S }
-        .change_through(&mut admin, change, is_done)
-        .await
+    ServerCommand::for_machine(client, id).change_through(&mut admin, change, is_done).await
 }
 
 /// Lets the vote of a member count again, which runs with an empty directory.
 pub(crate) async fn replace_directory(client: &ClientArguments, id: MetadataServerId) -> anyhow::Result<()> {
-    let server = ServerCommand { client: client.clone(), id: id.0, timeout: TIMEOUT_S };
+    let server = ServerCommand::for_machine(client, id);
     ReplaceCommand { server, address: None }.run().await
 }
 
@@ -276,7 +295,7 @@ pub(crate) async fn ensure_address(
         return Ok(());
     }
     admin.learn(&now);
-    ServerCommand { client: client.clone(), id: id.0, timeout: TIMEOUT_S }
+    ServerCommand::for_machine(client, id)
         .change_through(&mut admin, MetadataChange::Replace { id, address: Some(address) }, is_done)
         .await
 }
@@ -294,4 +313,21 @@ fn address_of(servers: &MetadataServers, id: MetadataServerId) -> Option<SocketA
 
 fn votes(servers: &MetadataServers, id: MetadataServerId) -> bool {
     servers.members.iter().any(|member| member.id == id && member.votes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_servers_own_progress_prolongs_the_wait() {
+        let warnings = [
+            "metadata server 1 is receiving the whole state: 5 % of 900 rows",
+            "metadata server 2 is catching up: about 3 MiB of the log are left",
+            "metadata server 3 needs the whole state, for which its disk lacks 4 MiB: free space there",
+            "metadata server 40 is catching up: about 3 MiB of the log are left",
+        ];
+        let waits = |id| catch_up_of(warnings.map(str::to_owned).to_vec(), id).is_some();
+        assert_eq!([1, 2, 3, 4].map(waits), [true, true, false, false]);
+    }
 }

@@ -6,6 +6,7 @@ mod supervisor;
 
 use super::{DEFAULT_DIR, Machine, Server, has_systemd, install, naming};
 use crate::admin::{Admin, LOOK_EVERY};
+use crate::metadata_command::catch_up_of;
 use crate::runtime;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
@@ -124,12 +125,23 @@ pub(super) fn wait_until_serving(machine: &Machine) -> anyhow::Result<ClusterSta
         }
     };
     runtime::block_on_local(async {
-        let (admin, deadline) = (Admin::new(&machine.client())?, Instant::now() + START_TIMEOUT);
+        let (admin, mut deadline) = (Admin::new(&machine.client())?, Instant::now() + START_TIMEOUT);
+        let mut progress = crate::progress::Progress::on_stderr();
         loop {
             let why = match admin.status().await {
                 Ok(status) => match missing(&status) {
-                    None => return Ok(status),
-                    Some(why) => why.to_owned(),
+                    None => {
+                        progress.clear();
+                        return Ok(status);
+                    }
+                    Some(why) => {
+                        let own = machine.metadata.as_ref();
+                        if let Some(text) = own.and_then(|own| catch_up_of(status.warnings, own.id)) {
+                            progress.show(1, &text);
+                            deadline = Instant::now() + START_TIMEOUT;
+                        }
+                        why.to_owned()
+                    }
                 },
                 Err(error) => error.to_string(),
             };
