@@ -13,6 +13,11 @@ use super::files::{Directory, read_all};
 use super::log_store::{segment_name, segment_number};
 use super::segment::{Operation, SEGMENT_HEADER_BYTES, SegmentHeader, decode_batch};
 
+/// A state of at least this size takes long to transfer.
+const LARGE_STATE_BYTES: u64 = 256 << 20;
+/// The least that is kept beside such a state: some minutes of writes at full rate.
+const LARGE_ARCHIVE_BYTES: u64 = 8 << 30;
+
 /// How much of the archive is kept. The default keeps nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
@@ -25,10 +30,11 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// A log as large as the state, since more would cost a follower more than the state does. `room` is what the archive takes
-    /// and what the disk has to spare; half of it is left to others.
+    /// A log as large as the state, since more would cost a follower more than the state does. But a large state is not sent
+    /// for a reboot. `room` is what the archive takes and what the disk has to spare; half of it is left to others.
     pub(super) fn new(state: u64, room: u64, pin: Option<Zxid>) -> Retention {
-        Retention { bytes: state, pin, bytes_max: room / 2 }
+        let least = if state < LARGE_STATE_BYTES { 0 } else { LARGE_ARCHIVE_BYTES };
+        Retention { bytes: state.max(least), pin, bytes_max: room / 2 }
     }
 
     /// Whether an archive of `bytes` keeps its oldest segment, which ends at `end`.

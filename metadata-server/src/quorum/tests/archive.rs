@@ -88,6 +88,7 @@ fn it_outlasts_a_restart_and_keeps_a_pin_within_its_room() {
     assert_eq!(segments_with(Retention::new(state, 10 * SEGMENT_BYTES, pin)), 5);
     assert_eq!(segments_with(Retention::new(state, u64::MAX, None)), 2);
     assert_eq!(segments_with(Retention::new(state, 0, None)), 0);
+    assert!(Retention::new(500 << 20, u64::MAX, None).keeps(60 * (100 << 20), Zxid::ZERO), "a busy minute");
 }
 
 #[test]
