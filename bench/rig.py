@@ -69,10 +69,12 @@ def print_table(header: list[str], rows: list[list[str]]) -> None:
 
 
 @contextlib.contextmanager
-def started(*flags: object) -> Iterator[Path]:
+def started(*flags: object, copy_of: Path | None = None) -> Iterator[Path]:
     """A new directory, with a running cluster in `c`. The flags are those of `scripts/cluster up`."""
     work = Path(tempfile.mkdtemp(prefix="zabfs-bench-", dir="/var/tmp"))
     try:
+        if copy_of:
+            run("cp", "-a", copy_of, work / "c")
         run(CLUSTER, "up", work / "c", *flags)
         yield work
     finally:
