@@ -30,6 +30,8 @@ pub struct Retention {
 }
 
 impl Retention {
+    pub(super) const ALL: Retention = Retention { bytes: u64::MAX, pin: None, bytes_max: u64::MAX };
+
     /// A log as large as the state, since more would cost a follower more than the state does. But a large state is not sent
     /// for a reboot. `room` is what the archive takes and what the disk has to spare; half of it is left to others.
     pub(super) fn new(state: u64, room: u64, pin: Option<Zxid>) -> Retention {

@@ -63,7 +63,8 @@ impl Disk {
     ) -> Result<Disk, StorageError> {
         let (sender, receiver) = mpsc::channel();
         let shared = Arc::new(Shared::default());
-        shared.archive().0 = stream.log().extent();
+        // Nothing is purged from the archive before the driver has said what to keep.
+        *shared.archive() = (stream.log().extent(), Retention::ALL);
         let spare = Arc::new(SpareMaker { directory, segment_bytes, is_running: AtomicBool::new(false) });
         let writer = Writer { stream, shared: shared.clone(), spare };
         let (lives, ended) = mpsc::channel();

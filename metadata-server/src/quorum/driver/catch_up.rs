@@ -77,7 +77,9 @@ impl CatchUp {
 impl Driver {
     /// Tells the disk thread what to keep, and the peer what is kept.
     pub(super) fn tend_archive(&mut self) {
-        let Some(Space { state, free, reserve }) = self.quorum.inner.space.get() else { return };
+        let Some(Space { state, free, reserve }) = self.quorum.inner.space.get() else {
+            return self.disk.retain(Retention::default());
+        };
         let mut peer = self.quorum.inner.peer.borrow_mut();
         let extent = self.disk.extent();
         peer.set_archive_start(extent.start);
