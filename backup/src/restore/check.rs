@@ -79,7 +79,8 @@ async fn judge_pools(leader: &Leader, found: &mut Assessment) -> Result<()> {
         else {
             continue;
         };
-        let is_coded = leader.reader.meta().may_have_stripes(pool.id).await;
+        let is_coded =
+            fs_client::meta::cold::ColdData::new(leader.reader.meta()).may_have_stripes(pool.id).await;
         let each = stream::iter(fills())
             .map(|fill| fill::space(leader, fill, takes_safety, is_coded))
             .buffered(PARALLEL);

@@ -5,14 +5,22 @@ use protocol::call::{Reply, Request};
 use protocol::cold::{self, Status};
 use protocol::{InodeId, PoolId, monitor, version};
 
-impl MetaClient {
+/// Asks the leader about cold data.
+pub struct ColdData<'a>(&'a MetaClient);
+
+impl<'a> ColdData<'a> {
+    /// It asks in this client's session.
+    pub fn new(meta: &'a MetaClient) -> Self {
+        Self(meta)
+    }
+
     /// `None` if the leader does not tell this client.
     async fn cold_status(&self) -> Option<Status> {
-        if self.leader_version().await < version::COLD_DATA {
+        if self.0.leader_version().await < version::COLD_DATA {
             return Some(Status::default());
         }
         let request = Request::Monitor(monitor::Request::Cold(cold::Request::Status));
-        match self.call(request, InodeId(0)).await.ok()?.1 {
+        match self.0.call(request, InodeId(0)).await.ok()?.1 {
             Reply::Monitor(monitor::Reply::Cold(cold::Reply::Status(status))) => Some(status),
             _ => None,
         }
@@ -22,7 +30,7 @@ impl MetaClient {
     pub(crate) async fn has_lost_stripes(&self) -> bool {
         self.cold_status().await.is_some_and(|status| status.pools.values().any(|pool| pool.tally.lost > 0))
             && matches!(
-                self.call(Request::Monitor(monitor::Request::Versions), InodeId(0)).await,
+                self.0.call(Request::Monitor(monitor::Request::Versions), InodeId(0)).await,
                 Ok((_, Reply::Monitor(monitor::Reply::Versions(all)))) if all.cluster >= version::COLD_SPACE
             )
     }

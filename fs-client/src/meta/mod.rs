@@ -27,7 +27,7 @@ mod behind;
 pub mod bench;
 mod caching;
 mod changes;
-mod cold;
+pub mod cold;
 mod connector;
 pub mod coordination;
 mod counts;

@@ -1,6 +1,7 @@
 //! Checks for lost erasure-coded bytes, before a change that would fail halfway at them.
 
 use crate::data::DataClient;
+use crate::meta::cold::ColdData;
 use protocol::data_call::Question;
 use protocol::snapshot::restore::LIVE;
 use protocol::{FileView, Layout};
@@ -30,7 +31,8 @@ impl Losses {
         if self.none_until.get().is_some_and(|until| Instant::now() < until) {
             return false;
         }
-        let exist = timeout(PATIENCE, Box::pin(self.data.meta().has_lost_stripes())).await == Ok(true);
+        let exist =
+            timeout(PATIENCE, Box::pin(ColdData::new(self.data.meta()).has_lost_stripes())).await == Ok(true);
         self.none_until.set((!exist).then(|| Instant::now() + TRUSTED_FOR));
         exist
     }
