@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from deferral import sync
 from outages import zabfs
-from scenario import expect, main, sized, wait_until
+from scenario import expect, loses_positions, main, sized, wait_until
 
 ROUNDS = 200
 Cost = namedtuple("Cost", "requests commits recalls searches grace_periods self_calls", defaults=[40, 10, 10, 5, 0, 0])
@@ -259,11 +259,13 @@ def cached_readers_see_no_zeros(a, command):
 def all_patterns(a, b, command, sight):
     # A mount could keep leases on them, and after their recall nothing would be deferred for two seconds.
     zabfs(command, "fs", "mkdir", *(f"/{pattern.__name__}" for pattern in PATTERNS)).check_returncode()
+    is_forced = sight != "seen" and loses_positions(a.parent)
     # First, because removals cause searches in the background. So does each lookup of a directory without a lease.
     wait_until("the kernel caches the path", lambda: is_warm(a))
     cost = cached_readers_see_no_zeros(a, command)
     print("three readers", cost)
-    expect((cost.searches <= 2, cost.grace_periods > 0), (True, sight == "seen"), f"few searches, and cached readers: {cost}")
+    is_cached = sight == "seen" or is_forced
+    expect((cost.searches <= 2, cost.grace_periods > 0), (True, is_cached), f"few searches, and cached readers: {cost}")
     excesses = []
     for pattern, most in PATTERNS.items():
         here, there = (side.with_name(pattern.__name__) for side in (a, b))
@@ -275,7 +277,9 @@ def all_patterns(a, b, command, sight):
         cost = spent(before, counts(a, command))
         steps.close()
         print(pattern.__name__, cost)
-        for name, used, limit in zip(Cost._fields, cost, most, strict=True):
+        # The database then goes through the page cache, which the kernel checks with the mount.
+        limits = most._replace(requests=2 * most.requests) if is_forced and pattern is query else most
+        for name, used, limit in zip(Cost._fields, cost, limits, strict=True):
             excesses += [f"{pattern.__name__}: {used} {name}, of {limit}"] * (used > limit)
     assert not excesses, "\n".join(excesses)
 

@@ -96,3 +96,8 @@ class Actor:
     def stop(self):
         self.pipe.send(False)
         os.waitpid(self.pid, 0)
+
+
+def loses_positions(mountpoint):
+    """Whether this kernel's io_uring makes the mount give the page cache to callers that it cannot see."""
+    return "kernel: io_uring without" in (mountpoint / ".zabfs/status").read_text()

@@ -12,7 +12,7 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from scenario import expect, in_parallel, main, outcome, sized, wait_until
+from scenario import expect, in_parallel, loses_positions, main, outcome, sized, wait_until
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 MIB = 1 << 20
@@ -80,7 +80,7 @@ def sizes_agree(_, b, command):
     """Without CAP_DAC_READ_SEARCH the mount reaches the file through the reader's descriptor."""
     with container(b, command, *NO_HANDLES) as (path, ask):
         with open(path, "rb", buffering=0) as outsider:
-            expect(is_cached(outsider.fileno()), False, "an unseen process uses the page cache")
+            expect(is_cached(outsider.fileno()), loses_positions(path.parent.parent), "an unseen process uses the page cache")
             for size in (3500, 2000, 2500):
                 resize(b / "f", size)
                 expect(outsider.seek(0, os.SEEK_END), size, "the end for an unseen process")
