@@ -28,7 +28,7 @@ def limit(nearfull, full):
 
 def test_one_writer_fills_what_was_announced_and_can_punch_it():
     limit(34, 38)
-    announced = float(re.search(r"will hold about ([\d.]+) MiB", configure("erasure=4+2"))[1]) * MIB
+    announced = float(re.findall(r"will hold about ([\d.]+) MiB", configure("erasure=4+2"))[0]) * MIB
     size = write_until_full("archive")
     print(f"{size / announced:.2f} of the announced {announced / MIB:.0f} MiB")
     assert size >= 0.85 * announced
@@ -74,8 +74,8 @@ def test_a_store_that_was_given_up_is_taken_back_by_hand():
     at_rest(8 * MIB)
     stop(4, 5)
     counted(lambda cold: cold["unavailable"])
-    for server in ("4", "5"):
-        zabfs("data", "lost", server, "--yes-i-accept-data-loss")
+    for server in (4, 5):
+        zabfs("data", "lost", str(server), "--yes-i-accept-data-loss")
     zabfs("data", "remove", "5")
     counted(lambda cold: cold["lost"] == 8 * MIB)
     assert "--take-back" in zabfs("status")

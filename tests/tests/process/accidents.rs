@@ -87,7 +87,10 @@ fn disks(site: &Site<'_>) -> anyhow::Result<()> {
     node2.refuses("zabfs disk add c", "let UDP port 7203 through")?;
 
     // From here on the second machine has the only copies.
-    node1.run("zabfs pool set data size 1; zabfs data drain 1; zabfs recovery wait")?;
+    node1.run("zabfs pool set data size 1; zabfs recovery wait")?;
+    // It is refused until the small disks have reported the room of their surplus copies.
+    node1.wait("zabfs data drain 1")?;
+    node1.run("zabfs recovery wait")?;
     stop(&node2)?;
     node2.run("mv a other; mv b a; mv other b; cp -a a ../node1/copy")?;
     start(&node2)?;
