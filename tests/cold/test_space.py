@@ -6,7 +6,19 @@ import re
 
 import pytest
 from gateway import noise, shell
-from pool import HERE, MIB, A, at_rest, configure, counted, start, stop, store, until, verify
+from pool import (
+    HERE,
+    MIB,
+    A,
+    at_rest,
+    configure,
+    counted,
+    start,
+    stop,
+    store,
+    until,
+    verify,
+)
 from support import failure, run, zabfs
 
 

@@ -277,8 +277,9 @@ def all_patterns(a, b, command, sight):
         cost = spent(before, counts(a, command))
         steps.close()
         print(pattern.__name__, cost)
-        # The database then goes through the page cache, which the kernel checks with the mount.
-        limits = most._replace(requests=2 * most.requests) if is_forced and pattern is query else most
+        # The database then goes through the page cache, which the mount syncs or drops at each lock.
+        is_slower = is_forced and pattern.__name__ == "query"
+        limits = most._replace(requests=30 * ROUNDS, self_calls=4 * ROUNDS) if is_slower else most
         for name, used, limit in zip(Cost._fields, cost, limits, strict=True):
             excesses += [f"{pattern.__name__}: {used} {name}, of {limit}"] * (used > limit)
     assert not excesses, "\n".join(excesses)

@@ -12,7 +12,15 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from scenario import expect, in_parallel, loses_positions, main, outcome, sized, wait_until
+from scenario import (
+    expect,
+    in_parallel,
+    loses_positions,
+    main,
+    outcome,
+    sized,
+    wait_until,
+)
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 MIB = 1 << 20
