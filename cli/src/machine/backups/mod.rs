@@ -119,7 +119,7 @@ impl Shelf {
     }
 
     /// Removes what is beyond the retention, and leaves room for `coming` bytes if it can. The newest stays. It was verified
-    /// before it got its name, and is verified again before it becomes the only one of its generation.
+    /// before it got its name, and is verified again before an older one is removed.
     fn thin(&self, retention: Retention, now: SystemTime, coming: u64) -> anyhow::Result<()> {
         // Two threads would each choose another one.
         static TURN: Mutex<()> = Mutex::new(());
@@ -134,9 +134,7 @@ impl Shelf {
         while self.list().len() > 1 {
             let (kept, paths): (Vec<_>, Vec<_>) = self.kept(now).into_iter().unzip();
             let surplus = retention.surplus(&kept, self.disk()?, coming);
-            let has_twin = (1..kept.len())
-                .any(|index| !surplus.contains(&index) && kept[index].generation == kept[0].generation);
-            match if surplus.is_empty() || has_twin { Ok(()) } else { (self.verify)(&paths[0]) } {
+            match if surplus.is_empty() { Ok(()) } else { (self.verify)(&paths[0]) } {
                 Err(error @ (BackupError::Damaged { .. } | BackupError::Foreign { .. })) => {
                     tracing::error!("{error}");
                     remove(&paths[0], "it is damaged")?;
@@ -260,8 +258,8 @@ mod tests {
         for (time, contents) in [(100, ""), (200, ""), (300, "rot"), (400, "rot")] {
             fs::write(shelf.path_for(at(time)), contents)?;
         }
-        shelf.thin(Retention { keep: 1, interval: Duration::from_secs(100) }, at(450), 0)?;
-        assert_eq!(shelf.list(), [(at(200), shelf.path_for(at(200)))]);
+        shelf.thin(Retention { keep: 2, interval: Duration::from_secs(100) }, at(450), 0)?;
+        assert_eq!(shelf.list(), [100, 200].map(|time| (at(time), shelf.path_for(at(time)))));
         Ok(())
     }
 
