@@ -121,7 +121,10 @@ impl Report {
             Problem::Totals => (false, "its recursive totals differ from what is in it".to_owned()),
             Problem::Fragments { chunks, may_return, is_cut_off, kept_as } => {
                 let removed = kept_as.as_ref().map_or_else(
-                    || "it is removed, and an open descriptor may keep it".to_owned(),
+                    || {
+                        "it is removed, and a snapshot, the trash or an open descriptor may keep it"
+                            .to_owned()
+                    },
                     |keepers| format!("it is removed, and kept as {keepers}"),
                 );
                 let cure = match (may_return, path) {

@@ -61,7 +61,8 @@ pub(super) async fn survey(ask: &mut Ask, admin: &Admin) -> Result<Survey> {
     }
     let mut removed = Vec::from_iter(files.iter().filter(|file| file.path.is_none()).map(|file| file.inode));
     removed.dedup();
-    let keepers = keepers::find(admin, &removed).await?;
+    // The lost files are reported even if their keepers cannot be found.
+    let keepers = keepers::find(admin, &removed).await.unwrap_or_default();
     Ok(Survey { files, keepers, unchecked: crate::cold::uncounted(&status), is_incomplete })
 }
 
