@@ -427,9 +427,12 @@ impl Primary {
             (self.scrub.dirty, self.scrub.kept_at, self.scrub.kept_counts) = (false, cx.now, counts);
             self.scrub.noted.clear();
         }
+        // A note is lost with its link, and a successor that knows of no run would drop it.
+        let has_run =
+            record.run.is_some() && (self.scrub.range.is_none() || counts == self.scrub.kept_counts);
         for peer in self.peers.values_mut().filter(|peer| peer.is_whole()) {
-            let lacks_counts = has_counts && self.scrub.noted.get(&peer.member.server) != Some(&peer.link);
-            if lacks_counts || (keeps && peer.role == PeerRole::Certain) {
+            let is_noted = self.scrub.noted.get(&peer.member.server) == Some(&peer.link);
+            if ((has_counts || has_run) && !is_noted) || (keeps && peer.role == PeerRole::Certain) {
                 peer.stream(g, StreamBody::ScrubNote(record), Bytes::new());
                 self.scrub.noted.insert(peer.member.server, peer.link);
             }

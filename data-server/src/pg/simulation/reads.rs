@@ -93,8 +93,10 @@ fn a_member_that_does_not_know_of_its_end_says_how_old_its_map_is() {
         world.cut_link(primary, one, 60_000);
         world.isolate(one, 60_000);
         world.write_known(INODE, 9);
-        let is_member = |world: &World| world.meta.config().member(one).is_some();
-        assert!(world.run_until(TIMEOUT_MS, |world| !is_member(world)), "seed {seed}: it is dropped");
+        // Until its session ends, it may be made a learner again.
+        let is_in_sync =
+            |world: &World| world.meta.config().in_sync.iter().any(|member| member.server == one);
+        assert!(world.run_until(TIMEOUT_MS, |world| !is_in_sync(world)), "seed {seed}: it is dropped");
         let now = MapEpoch(world.meta.epoch);
         let response = world.read_at(one, INODE, ReadFloor { known: now, ..ANY });
         assert!(is_left_to_the_primary(&response), "seed {seed}: {response:?}");

@@ -229,7 +229,8 @@ fn objects_that_are_being_written_are_made_equal_too() {
 
 #[test]
 fn where_nothing_is_wrong_a_scrub_finds_nothing() {
-    for seed in seeds(100) {
+    // With the last seed, a member misses the note of the run and becomes the primary.
+    for seed in seeds(100).chain([11_020_002]) {
         let (mut world, right) = world(seed);
         world.scrub();
         world.begin_faults(500);
