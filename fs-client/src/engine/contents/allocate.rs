@@ -239,7 +239,7 @@ impl Contents {
                             }
                             round
                         }
-                        Err(failure) => Round::after(failure)?,
+                        Err(failure) => self.fail_overwrite(node, &view, &job, failure).await?,
                     }
                 }
             };

@@ -261,6 +261,21 @@ impl Contents {
         }
     }
 
+    /// Ends a round that may have changed some bytes below the size. Without new times, backups and restores would take the
+    /// file for unchanged.
+    pub(super) async fn fail_overwrite(
+        self: &Rc<Self>,
+        node: &Node,
+        view: &FileView,
+        job: &Job,
+        failure: DataFailure,
+    ) -> Result<Round, Errno> {
+        if failure != DataFailure::Stale && view.layout == Layout::Chunks {
+            _ = self.commit(node, job, Commit::Chunks { view, end: 0 }).await;
+        }
+        Round::after(failure)
+    }
+
     /// An overwrite that leaves its times for later, if that is still allowed when the data servers have it.
     async fn overwrite_deferring(
         self: &Rc<Self>,
@@ -273,7 +288,7 @@ impl Contents {
             self.write_chunks(view, job.range.offset, job.data.clone(), job.generation).await;
         job.allocated = allocated;
         if let Err(failure) = written {
-            return Round::after(failure);
+            return self.fail_overwrite(node, view, job, failure).await;
         }
         // A crash may leave too few blocks counted, but never none: `tar --sparse` would take the file for one hole.
         let may_count_later =
@@ -366,8 +381,14 @@ impl Contents {
             _ => self.write_parts(view, start, (data, &job.rest), generation).await,
         };
         job.allocated += allocated;
-        if let Err(failure) = written {
-            return Round::after(failure);
+        match written {
+            Err(failure) if start < view.attr.size => {
+                // What it has allocated may lie beyond the end, which is cut.
+                job.allocated *= i64::from(failure == DataFailure::Stale);
+                return self.fail_overwrite(node, view, job, failure).await;
+            }
+            Err(failure) => return Round::after(failure),
+            Ok(()) => {}
         }
         let may_defer = need == Need::Append && !job.takes_privileges(node) && self.meta.is_session_valid();
         if may_defer && node.lease.get().may_defer_append(end) {

@@ -75,6 +75,8 @@ impl Planner<'_> {
         }
         let is_unwritten = from == to && source.modified == target.modified;
         if source.chunked {
+            // The end of an abandoned lease is recorded as a truncation. Its holder may have written without a commit.
+            let is_unwritten = is_unwritten && source.truncate_seq() == target.truncate_seq();
             return Ok(is_unwritten || Origin::load(self.live, to)? == Some(Origin::filled(source, target)));
         }
         Ok((is_unwritten && source.data_revision == target.data_revision)
