@@ -191,7 +191,8 @@ impl ServerCommand {
         cold::stripes(&admin).await?;
         admin.ask(&MetaRequest::RemoveDataServer { server }).await?;
         println!(
-            "data server {server} is removed; a process that still runs for it stops, and its store is refused"
+            "data server {server} is removed; a process that still runs for it stops, and its store is refused unless you run \
+             'zabfs data take-back {server}' or 'zabfs disk add --take-back'"
         );
         Ok(())
     }

@@ -76,6 +76,8 @@ pub enum Request {
     Stop(Shutdown),
     /// For administrators: lets a store register again that was removed or declared lost → [`Reply::Done`]
     TakeBack(DataServerId),
+    /// For anyone → [`Reply::Rooms`]
+    Rooms,
 }
 
 impl Request {
@@ -88,7 +90,7 @@ impl Request {
             | Self::Retired { .. }
             | Self::CallBack
             | Self::Stop(_) => crate::version::ACCIDENTS,
-            Self::TakeBack(_) => crate::version::COLD_SPACE,
+            Self::TakeBack(_) | Self::Rooms => crate::version::COLD_SPACE,
             _ => crate::version::FLEET,
         }
     }
@@ -163,6 +165,8 @@ pub enum Reply {
     Reached(bool),
     /// The first mounts that may still have deferred work, and whether each is stale. Live ones come first.
     Deferring(Vec<(crate::meta::ClientInfo, bool)>),
+    /// The room in each data server's file system, for the [model of space](crate::space::Model).
+    Rooms(BTreeMap<DataServerId, crate::meta::DiskRoom>),
 }
 
 /// What a certificate of a joined machine says.

@@ -62,6 +62,10 @@ def test_changes_that_do_not_fit_are_refused():
         zabfs("data", "class", str(server), "hdd")
     assert "would hold only about" in failure("pool", "set", "data", "cold_class=hdd")
     assert list(at_rest()["held"]) == list("123456")
+    for server in (4, 5, 6):
+        zabfs("data", "class", str(server), "hdd")
+    configure("cold_class=hdd")
+    assert "would hold only about" in failure("data", "class", "4", "ssd")
 
 
 def test_a_restore_counts_coded_bytes_that_it_overwrites():
@@ -75,6 +79,22 @@ def test_a_restore_counts_coded_bytes_that_it_overwrites():
     limit(used + 2, used + 4)
     until(lambda: run("snapshot", "restore", "/", "before", "file", "--no-snapshot", "--dry-run").returncode)
     assert "of space in pool" in failure("snapshot", "restore", "/", "before", "file", "--no-snapshot")
+    verify()
+
+
+def test_a_restore_undoes_a_punch_that_ran_out_of_space():
+    limit(34, 38)
+    configure("erasure=4+2 cold_after=0")
+    store("file", 32)
+    at_rest(32 * MIB)
+    zabfs("snapshot", "create", "/", "before")
+    write_until_full("filler")
+    before = (A / "file").stat().st_mtime_ns
+    shell("! fallocate -p -o 1 -l 30M a/file", HERE)
+    assert (A / "file").stat().st_mtime_ns > before
+    (A / "filler").unlink()
+    limit(200, 220)
+    until(lambda: not run("snapshot", "restore", "/", "before", "file").returncode)
     verify()
 
 

@@ -4,15 +4,16 @@ use crush::CrushMap;
 use protocol::DataServerId;
 use protocol::cold::{Disks, PoolState, Status};
 use protocol::map::{ClusterMap, DataServerInfo, Pool};
-use protocol::meta::ClusterStatus;
+use protocol::meta::{ClusterStatus, DiskRoom};
 use protocol::monitor::Maintenance;
 use protocol::space::{Form, Growth, Model, Usage};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(crate) struct Stripes {
     pub(super) status: Status,
     pub(super) map: ClusterMap,
+    pub(super) rooms: BTreeMap<DataServerId, DiskRoom>,
 }
 
 impl Stripes {
@@ -37,6 +38,12 @@ impl Stripes {
 
     fn is_up(&self, server: &DataServerId) -> bool {
         self.map.data_servers.get(server).is_some_and(|info| info.up)
+    }
+
+    /// Whether no stripe lacks a fragment.
+    pub(crate) fn are_complete(&self) -> bool {
+        let mut tallies = self.status.pools.values().map(|pool| &pool.tally);
+        tallies.all(|tally| tally.degraded + tally.unavailable + tally.lost == 0)
     }
 
     /// Refuses if stripes wait for one of these servers.
@@ -91,7 +98,10 @@ impl Stripes {
         status: &ClusterStatus,
         replicas: &Growth,
     ) -> Result<(), String> {
-        let disks = status.data.iter().map(|server| (server.id, server.used, server.capacity, None));
+        let disks = status
+            .data
+            .iter()
+            .map(|server| (server.id, server.used, server.capacity, self.rooms.get(&server.id).copied()));
         let is_in = |id| {
             !leaving.contains(&id) && self.map.data_servers.get(&id).is_some_and(|info| info.reweight > 0)
         };

@@ -13,7 +13,7 @@ use anyhow::{anyhow, bail, ensure};
 use fs_client::status_text::bytes;
 use protocol::cold::Status;
 use protocol::meta::{MetaReply, MetaRequest};
-use protocol::{DataServerId, MapEpoch};
+use protocol::{DataServerId, MapEpoch, fleet};
 use std::time::{Duration, Instant};
 
 /// How long a check waits for groups that are counting their stripes.
@@ -36,13 +36,18 @@ pub(crate) async fn stripes(admin: &Admin) -> anyhow::Result<Stripes> {
         tokio::time::sleep(LOOK_EVERY).await;
         cold = status(admin).await?;
     }
+    // An older leader does not tell them.
+    let rooms = match admin.fleet(fleet::Request::Rooms).await {
+        Ok(fleet::Reply::Rooms(rooms)) => rooms,
+        _ => Default::default(),
+    };
     if cold.pools.is_empty() {
-        return Ok(Stripes::default());
+        return Ok(Stripes { rooms, ..Stripes::default() });
     }
     let MetaReply::Map(map) = admin.ask(&MetaRequest::SubscribeMap { known: MapEpoch(0) }).await? else {
         bail!(WRONG_KIND)
     };
-    Ok(Stripes { status: cold, map })
+    Ok(Stripes { status: cold, map, rooms })
 }
 
 /// Waits until a server that is out holds no fragment.

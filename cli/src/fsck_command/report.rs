@@ -132,7 +132,10 @@ impl Report {
                     (false, Some(_)) if *is_cut_off => {
                         "they lie past its end, so only the snapshots that have them are damaged"
                     }
-                    (false, Some(_)) => "save its readable parts, remove it, and copy it from a backup",
+                    (false, Some(_)) => {
+                        "unless a disk that was given up can be taken back ('zabfs disk add --take-back'), save its readable parts, \
+                         remove it, and copy it from a backup"
+                    }
                     (false, None) => &removed,
                 };
                 (false, format!("{} of its chunks have too few fragments to be read; {cure}", chunks.len()))

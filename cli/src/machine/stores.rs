@@ -101,7 +101,8 @@ impl Store {
             StoreState::Barred { is_needed: true } if !takes_back => bail!(self.advice()),
             StoreState::Barred { .. } if !takes_back => {
                 eprintln!(
-                    "zabfs: warning: {shown}, which the cluster has given up; delete it once the cluster is healthy"
+                    "zabfs: warning: {shown}, which the cluster has given up; keep it until the cluster is healthy, because 'zabfs disk \
+                     add --take-back' can use it again"
                 );
                 return Ok(false);
             }

@@ -68,8 +68,7 @@ impl PoolSpace {
     pub(crate) fn judge(&self, txn: &dyn Transaction) -> Result<Option<String>> {
         let Some((id, pool)) = pools::pool_named(txn, &self.name)? else { return Ok(None) };
         let (crush, policy) = (placement::placing_crush(txn)?, cold::policies(txn.draft())?.remove(&id));
-        let servers = pools::all_servers(txn)?.into_iter().filter(|(_, info)| info.reweight > 0);
-        let servers = BTreeSet::from_iter(servers.map(|(id, _)| id));
+        let servers = servers_in(txn)?;
         let is_in = |server| servers.contains(&server);
         let form = |pool: &Pool, policy: Option<&Policy>| Form::new(&crush, pool, policy, is_in);
         let (now, before) = (
@@ -107,6 +106,54 @@ impl PoolSpace {
         };
         refused(format!("pool '{}' has {has}, and would hold only about {text}{cause}; {cure}", pool.name))
     }
+}
+
+/// The pools' space before a disk changes its class.
+pub(crate) struct ClassSpace {
+    model: Model,
+    usages: BTreeMap<PoolId, Usage>,
+}
+
+impl ClassSpace {
+    pub(crate) fn new(cx: &Context<'_>) -> Self {
+        let policies = cold::policies(&cx.replica.machine.committed()).unwrap_or_default();
+        Self { model: model(cx), usages: usages(cx, &policies) }
+    }
+
+    /// Refuses a change after which a pool holds less than it has, and less than before.
+    pub(crate) fn judge(
+        &self,
+        txn: &mut dyn Transaction,
+        change: impl FnOnce(&mut dyn Transaction) -> Result<()>,
+    ) -> Result<()> {
+        let before = self.holds(txn)?;
+        change(txn)?;
+        for (id, (name, most)) in self.holds(txn)? {
+            let has = self.usages[&id].bytes;
+            if most < has && before.get(&id).is_some_and(|(_, before)| most < *before) {
+                let (has, most) = (size_text(has), size_text(most));
+                return refused(format!(
+                    "pool '{name}' has {has}, and would hold only about {most}; add disks or delete files first"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The name of each pool with data, and the most that it can have.
+    fn holds(&self, txn: &dyn Transaction) -> Result<BTreeMap<PoolId, (String, u64)>> {
+        let (crush, policies, servers) =
+            (placement::placing_crush(txn)?, cold::policies(txn.draft())?, servers_in(txn)?);
+        let holds = |(id, pool): (PoolId, Pool)| {
+            let form = Form::new(&crush, &pool, policies.get(&id), |server| servers.contains(&server));
+            Some((id, (pool.name, self.model.holds(&form, self.usages.get(&id)?)?)))
+        };
+        Ok(pools::all_pools(txn)?.into_iter().filter_map(holds).collect())
+    }
+}
+
+fn servers_in(txn: &dyn Transaction) -> Result<BTreeSet<DataServerId>> {
+    Ok(pools::all_servers(txn)?.into_iter().filter(|(_, info)| info.reweight > 0).map(|(id, _)| id).collect())
 }
 
 /// Warns if one disk's data has places on the others, but no room there.

@@ -18,7 +18,7 @@ pub use form::Form;
 
 use crate::DataServerId;
 use crate::cold::fragment::BYTES_MAX;
-use crate::cold::{Counts, Fullness};
+use crate::cold::{Counts, Domain, Fullness};
 use crate::meta::{DiskRoom, FullRatios};
 use crate::units::size_text;
 use std::collections::BTreeMap;
@@ -159,8 +159,11 @@ impl Model {
         }
         for (name, form, usage) in pools {
             let Some(stripes) = form.stripes else { continue };
-            let moved = usage.fragments.iter().filter(|(server, _)| !stripes.disks.is_eligible(**server));
-            let moved: u64 = moved.map(|(_, bytes)| bytes).sum();
+            let mut vacated = Counts::<Domain>::new();
+            for (server, bytes) in usage.fragments.iter().filter(|(id, _)| !stripes.disks.is_eligible(**id)) {
+                *vacated.entry(stripes.disks.domain(*server)).or_default() += bytes;
+            }
+            let moved: u64 = vacated.values().sum();
             // Without another place, a rebuild puts up to `m` fragments into one failure domain.
             let limit = if stripes.code.k > 1 { stripes.code.m } else { stripes.per_domain };
             if moved == 0 || !stripes.has_places(limit) {
@@ -169,7 +172,18 @@ impl Model {
             let column = usage.fragments.values().sum::<u64>() / stripes.code.width() as u64;
             let room =
                 |server| rooms.get(&server).map_or(u64::MAX, |room| room + count(&usage.fragments, server));
-            if !stripes.fit(column, limit, room) {
+            // Moves within a failure domain need nothing of the others, however full those are.
+            let stays_within = |(domain, bytes): (&Domain, &u64)| {
+                let free = |(server, _)| match stripes.per_domain {
+                    1 => rooms.get(&server).copied().unwrap_or(u64::MAX),
+                    // It may have another fragment of the same stripe.
+                    _ => room(server).min(column).saturating_sub(count(&usage.fragments, server)),
+                };
+                let siblings =
+                    stripes.disks.eligible().filter(|(id, _)| stripes.disks.domain(*id) == *domain);
+                siblings.map(free).fold(0, u64::saturating_add) >= *bytes
+            };
+            if !stripes.fit(column, limit, room) && !vacated.iter().all(stays_within) {
                 let moved = size_text(moved);
                 return Err(format!(
                     "{moved} of fragments of pool '{name}' have to move, and the disks that may take them lack the room"

@@ -101,6 +101,21 @@ fn a_dead_disk_needs_room_on_its_own_host() {
 }
 
 #[test]
+fn a_disk_beside_the_leaving_one_is_enough_although_other_hosts_are_full() {
+    let mut cluster = Cluster { hosts: vec![vec![40], vec![100, 100], vec![40]], used: Counts::new() };
+    for (sibling, fits) in [(30, true), (60, false)] {
+        cluster.used = (0..).map(DataServerId).zip([38, 50, sibling, 38].map(|used| used * GIB)).collect();
+        let usage = Usage { fragments: cluster.used.clone(), ..Usage::default() };
+        let form = cluster.form(Some(("2+1", 1))).without(DataServerId(1));
+        assert_eq!(
+            cluster.model().absorbs(&Growth::new(), [("data", form, &usage)]).is_ok(),
+            fits,
+            "{sibling}"
+        );
+    }
+}
+
+#[test]
 fn data_without_another_place_needs_no_room() {
     let (mut cluster, dead, mut growth) = (Cluster::new(3, &[100]), DataServerId(0), Growth::new());
     let usage = Usage { replicas: cluster.fill(40), fragments: cluster.fill(80), bytes: 0 };

@@ -29,7 +29,8 @@ pub(crate) const TESTS: &[Row] = &[
 
 pub(crate) const LONG_TESTS: &[Row] = &[
     ("cold::one_writer_fills_a_coded_pool", (300, 300), |scene| space(scene, 3, "one_writer")),
-    ("cold::a_restore_counts_coded_bytes", (300, 300), |scene| space(scene, 3, "a_restore")),
+    ("cold::a_restore_counts_coded_bytes", (300, 300), |scene| space(scene, 3, "a_restore_counts")),
+    ("cold::a_restore_undoes_a_failed_punch", (300, 300), |scene| space(scene, 3, "a_restore_undoes")),
     ("cold::a_full_pool_converts_and_deletes", (300, 300), |scene| {
         let mut options = layout(3, 2);
         options.settings.capacity = Some(256 << 20);
@@ -215,5 +216,8 @@ fn given_up_disk(site: &Site<'_>) -> anyhow::Result<()> {
         node3.refuses(&format!("zabfs {command}"), "--take-back")?;
     }
     node3.run("zabfs disk add a --take-back")?;
-    node1.wait("zabfs fs cat /file | cmp - file").map(drop)
+    node1.wait("zabfs fs cat /file | cmp - file")?;
+
+    // The stripe is readable now, and has no place for its missing fragment.
+    node2.run("mv away a/data-2; zabfs disk remove a | grep 'is kept'; [ -d a/data-2/store ]").map(drop)
 }

@@ -236,8 +236,8 @@ pub(super) fn dispose(server: &Server, may_delete: bool) {
     if !may_delete && server.dir.join("store").exists() {
         let (dir, disk) = (escape_path(&server.dir), escape_path(server.mountpoint()));
         return println!(
-            "{dir} is kept, as it may complete data that cannot be read now. 'zabfs disk add {disk} --take-back' uses it again. \
-             Delete it once 'zabfs fsck' passes."
+            "{dir} is kept, as it may have what other data lacks. 'zabfs disk add {disk} --take-back' uses it again. \
+             Delete it once the cluster is healthy."
         );
     }
     let is_gone = || {

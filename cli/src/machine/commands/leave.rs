@@ -100,7 +100,10 @@ impl LeaveCommand {
             servers.iter().for_each(|server| dispose(server, may_delete));
         } else {
             let dirs = servers.iter().map(|server| &server.dir).filter(|dir| dir.exists()).chain([&kept]);
-            println!("These are kept; delete them once the cluster is known to do without them:");
+            println!(
+                "These are kept; delete them once the cluster is known to do without them. While data is lost, 'zabfs disk add \
+                 --take-back' on a machine of the cluster uses a store again:"
+            );
             dirs.for_each(|dir| println!("    {}", escape_path(dir)));
         }
         Ok(ExitCode::SUCCESS)

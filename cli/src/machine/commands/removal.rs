@@ -66,6 +66,8 @@ pub(super) struct Removal {
     metadata: Option<MetadataServerId>,
     /// Each, and whether it has registered.
     data: Vec<(DataServerId, bool)>,
+    /// One of them is down, so no drain empties its store.
+    has_stopped_store: bool,
 }
 
 impl Removal {
@@ -89,8 +91,9 @@ impl Removal {
             .and(stripes.has_room_without(&data, &status, &forecast.growth))
             .and(metadata.map_or(Ok(()), |id| can_spare_metadata(&status, id)))
             .map_err(Refused)?;
+        let has_stopped_store = data.iter().any(|id| !status.data.iter().any(|one| one.id == *id && one.up));
         let data = data.into_iter().map(|id| (id, hosts.data.contains_key(&id))).collect();
-        Ok(Self { client: client.clone(), admin, metadata, data })
+        Ok(Self { client: client.clone(), admin, metadata, data, has_stopped_store })
     }
 
     pub(super) fn has_disks(&self) -> bool {
@@ -117,6 +120,9 @@ impl Removal {
             cold::wait_until_empty(&self.admin, id, &mut Progress::new(), || false).await?;
             self.admin.fleet(fleet::Request::Retire(id)).await?;
             may_delete &= stores::is_needed(&self.admin, id, "").await == Some(false);
+        }
+        if self.has_stopped_store {
+            may_delete &= cold::stripes(&self.admin).await.is_ok_and(|stripes| stripes.are_complete());
         }
         if let Some(id) = self.metadata {
             metadata_command::ensure_member(&self.client, id, None).await?;

@@ -86,11 +86,18 @@ pub(crate) fn amend_status(cx: &Context<'_>, crush: &CrushMap, status: &mut Clus
 
 fn stripe_warnings(PoolState { name, tally, spare, .. }: &PoolState) -> Vec<String> {
     let (files, (disks, _)) = (PoolState::UNREADABLE, spare.unwrap_or_default());
+    // Stripes that lack fragments have their own warning.
+    let is_crowded = tally.degraded == 0 && disks > 0 && tally.spare_domains.contains_key(&0);
     let all = [
+        (
+            if is_crowded { tally.misplaced } else { 0 },
+            "are misplaced, and some would not survive the loss of one failure domain; if that lasts, add disks or delete files"
+                .to_owned(),
+        ),
         (
             tally.lost,
             format!(
-                "have too few fragments left, and give I/O errors, unless a disk turns up for 'zabfs disk add --take-back'; {files}"
+                "have too few fragments left, and give I/O errors, unless a disk turns up for 'zabfs disk add --take-back' or 'zabfs data take-back'; {files}"
             ),
         ),
         (

@@ -153,6 +153,9 @@ fn read_fleet(cx: &mut Context<'_>, request: &Request) -> Flow {
                 hosts.data = servers.iter().map(|(id, info)| (*id, info.host.clone())).collect();
                 Reply::Hosts(hosts)
             }
+            Request::Rooms => Reply::Rooms(
+                cx.servers.reports.iter().filter_map(|(id, report)| Some((*id, report.disk?))).collect(),
+            ),
             Request::Store(server, name) => Reply::Store(adoption::store_state(
                 &state,
                 cx.replica.machine.map(),

@@ -1,5 +1,6 @@
 //! Plain requests, whose list is closed.
 
+use crate::cluster::space::ClassSpace;
 use crate::cluster::{machines, map, placement, pools, status};
 use crate::core::Turn;
 use crate::core::flow::{Flow, Resume};
@@ -91,8 +92,13 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.cluster(|_, cx| cx.change(|txn| map::set_in(txn, server, in_cluster, false), done))
             }
             MetaRequest::RemoveDataServer { server } => self.cluster(|_, cx| map::order_removal(cx, server)),
-            MetaRequest::SetClass { server, class } => self
-                .cluster(|_, cx| cx.change(|txn| placement::set_class(txn, server, class.as_deref()), done)),
+            MetaRequest::SetClass { server, class } => self.cluster(|_, cx| {
+                let space = ClassSpace::new(cx);
+                cx.change(
+                    |txn| space.judge(txn, |txn| placement::set_class(txn, server, class.as_deref())),
+                    done,
+                )
+            }),
             MetaRequest::SetFullRatios(ratios) => self.cluster(|_, cx| map::order_full_ratios(cx, ratios)),
             MetaRequest::ChangePool { nonce, change } => {
                 self.cluster(|_, cx| pools::order_pool(cx, nonce, change))
