@@ -40,6 +40,7 @@ pub(crate) struct MountCommand {
     /// default: see 'zabfs config get fuseblk'), relatime (reads update access times), bg (mounts although the cluster does not
     /// answer, and calls wait; the default in fstab with _netdev or nofail), fg, metrics_listen=ADDRESS, network_threads=COUNT,
     /// private_names (the locks and queues in .zabfs belong to the mounted directory),
+    /// exclusive[=NAME] (refused while another such mount has the directory), holder=TEXT (what that refusal calls this mount),
     /// async_dio (one thread's asynchronous calls run in parallel; io_uring must then be given offsets), noasync_dio,
     /// and the generic options of mount(8) such as nosuid, nodev, noexec and sync. With remount, changes the generic options of an existing mount
     #[arg(short = 'o', value_name = "OPTIONS")]
@@ -109,7 +110,7 @@ impl MountCommand {
         (run.resolver, run.cache) = (client.resolver, remainder.cache);
         (run.rescue_dir, run.fuseblk) = (remainder.rescue_dir, remainder.fuseblk);
         (run.private_names, run.async_dio) = (remainder.private_names, remainder.async_dio);
-        run.always_writes_through = remainder.always_writes_through;
+        (run.always_writes_through, run.exclusive) = (remainder.always_writes_through, remainder.exclusive);
         if let Some(dir) = dir.as_ref().filter(|_| self.foreground || daemon::is_child()) {
             upkeep::start(dir, upkeep::MOUNT_INTERVAL);
         }

@@ -27,6 +27,7 @@ mod core;
 pub mod data;
 mod early_mount;
 mod engine;
+pub mod exclusive;
 pub mod fs;
 pub mod fuse;
 mod interrupt;

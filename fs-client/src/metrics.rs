@@ -21,6 +21,12 @@ impl ZabFs {
             .gauge("zabfs_mount_connected", "1 if it is attached to a leader.")
             .set(self.meta.is_reachable());
         metrics
+            .gauge(
+                "zabfs_mount_stalled_seconds",
+                "For how long reads or writes have waited for data servers.",
+            )
+            .set(self.meta.data_progress.stall().as_secs());
+        metrics
             .counter("zabfs_mount_sessions_lost_total", "Sessions that expired, with their locks.")
             .set(self.meta.generation());
         metrics

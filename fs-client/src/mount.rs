@@ -6,6 +6,7 @@
 
 use crate::connection::{self, Connection};
 use crate::early_mount::EarlyMount;
+use crate::exclusive::Exclusive;
 use crate::fs::{Behavior, FsConfig, PAGES_PATIENCE, WriteThroughScope, ZabFs};
 use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
@@ -115,6 +116,8 @@ pub struct RunOptions {
     pub async_dio: Option<bool>,
     /// `-o write_through=always`: descriptors for reading and writing use the page cache whoever opens them, in both cache modes.
     pub always_writes_through: bool,
+    /// `-o exclusive`. It has no effect on a snapshot, or with a read-only certificate.
+    pub exclusive: Option<Exclusive>,
 }
 
 /// As [`run`], with further settings.
@@ -162,7 +165,12 @@ async fn mount_and_serve(
     let mounting = tokio::task::spawn_blocking(move || {
         Mount::establish_with(&mountpoint, &kernel, user_flags, as_block == Some(true), async_dio)
     });
-    let mount = mounting.await.map_err(std::io::Error::other)??;
+    let mount = mounting.await.map_err(std::io::Error::other)?;
+    if let (Err(_), Some(session)) = (&mount, &started) {
+        // An exclusive lock would keep the next attempt out.
+        session.fs.meta.close(connection::CLOSE_TIMEOUT).await;
+    }
+    let mount = mount?;
     if let Some(mut session) = started {
         session.attach(&mount)?;
         let dispatcher = Dispatcher::new(&mount, session.fs.clone(), waiting.clone(), timeout)?;
@@ -278,6 +286,13 @@ impl Session {
         {
             fs.meta.close(connection::CLOSE_TIMEOUT).await;
             return Err(RunError::Subtree { path: config.subtree.clone(), why: errno.to_string() });
+        }
+        if let Some(exclusive) =
+            options.exclusive.as_ref().filter(|_| in_snapshot.is_none() && !connection.read_only)
+            && let Err(why) = exclusive.acquire(&fs.meta, connection.root).await
+        {
+            fs.meta.close(connection::CLOSE_TIMEOUT).await;
+            return Err(RunError::Subtree { path: config.subtree.clone(), why });
         }
         let rescues = fs.engine.files.rescues();
         rescues.enable(options.rescue_dir.clone(), connection.cluster());

@@ -1,5 +1,6 @@
 //! How a mount is asked for, and the text after `-o`. Pure.
 
+use crate::exclusive::Exclusive;
 use crate::fuse::MountOptions;
 use crate::mount_flags::FlagChanges;
 use protocol::units;
@@ -16,7 +17,9 @@ pub const SESSION_TIMEOUT_DEFAULT: Duration =
 pub const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
-const FIXED_AT_MOUNT: [&str; 25] = [
+const FIXED_AT_MOUNT: [&str; 27] = [
+    "exclusive",
+    "holder",
     "async_dio",
     "noasync_dio",
     "private_names",
@@ -67,7 +70,7 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through[=always], async_dio, nosnapdir, private_names, allow_other, noallow_other, \
+         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through[=always], async_dio, nosnapdir, private_names, exclusive[=NAME], holder=TEXT, allow_other, noallow_other, \
          errors=remount-ro|continue, rescue_dir=/PATH, fuseblk, nofuseblk, fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
@@ -188,6 +191,8 @@ pub struct Remainder {
     pub async_dio: Option<bool>,
     /// For [`RunOptions`](crate::mount::RunOptions).
     pub always_writes_through: bool,
+    /// For [`RunOptions`](crate::mount::RunOptions).
+    pub exclusive: Option<Exclusive>,
 }
 
 /// Whether a mount may defer work (`docs/use/CACHING.md`).
@@ -403,6 +408,15 @@ impl<'a> OptionList<'a> {
         }
         if let "private_names" | "noprivate_names" = option {
             remainder.private_names = option == "private_names";
+            return Ok(());
+        }
+        if let Some(name) = option.strip_prefix("exclusive=").or((option == "exclusive").then_some("")) {
+            remainder.exclusive.get_or_insert_default().name = name.to_owned();
+            return Ok(());
+        }
+        if let Some(holder) = option.strip_prefix("holder=") {
+            let wrong = || OptionError::Value { option: option.to_owned(), wanted: "'exclusive' before it" };
+            remainder.exclusive.as_mut().ok_or_else(wrong)?.holder = holder.to_owned();
             return Ok(());
         }
         if let Some(path) = option.strip_prefix("rescue_dir=") {

@@ -207,6 +207,11 @@ pub fn is_session_stopped(meta: &MetaClient) -> bool {
     meta.is_stopped()
 }
 
+/// Makes the session's mount the exclusive one of the root, as `-o exclusive` does. `false` if it is refused.
+pub async fn make_exclusive(meta: &Rc<MetaClient>) -> bool {
+    crate::exclusive::Exclusive::default().acquire(meta, protocol::InodeId::ROOT).await.is_ok()
+}
+
 /// `zabfs resume`
 pub fn resume(fs: &ZabFs) {
     fs.resume();

@@ -39,6 +39,11 @@ impl ResumeCommand {
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
                 bail!("{shown} is mounted read-only; run 'mount -o remount,rw' on it first")
             }
+            Err(error) if error.kind() == ErrorKind::StaleNetworkFileHandle => {
+                bail!(
+                    "{shown} was exclusive, and another mount may have its directory now; unmount it, and mount again"
+                )
+            }
             written => written.with_context(|| format!("cannot resume {shown}"))?,
         }
         println!("{}\n{shown} takes changes again", escape_message(stop.trim_end()));

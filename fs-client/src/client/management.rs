@@ -1,9 +1,10 @@
-//! Quotas and snapshots of directories. Changing them needs an administrator's certificate, or one that manages a subtree.
+//! Quotas, snapshots and exclusive mounts of directories. Changing the first two needs an administrator's certificate, or one that manages a subtree.
 
 use super::dir::bytes_of;
 use super::error::Context as _;
 use super::vfs::{Call, Order};
 use super::{Dir, Error, Result};
+use crate::exclusive::{Exclusive, Holder};
 use crate::meta::{MetaClient, MetaFailure};
 use crate::os;
 use protocol::coordination::watch::is_within;
@@ -15,6 +16,7 @@ use protocol::{EntryName, Errno, InodeId};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -33,7 +35,7 @@ impl Dir {
 
     /// Changes a directory's limits. `EAGAIN` while the leader counts the tree.
     pub async fn set_quota(&self, path: impl AsRef<Path>, change: LimitsChange) -> Result<()> {
-        let set = async move |meta: &MetaClient, directory| meta.set_quota(directory, change).await;
+        let set = async move |meta: &Rc<MetaClient>, directory| meta.set_quota(directory, change).await;
         self.manage("set the quota of", path.as_ref(), set).await
     }
 
@@ -41,7 +43,7 @@ impl Dir {
     /// the way; the snapshot may still appear then.
     pub async fn create_snapshot(&self, path: impl AsRef<Path>, name: impl AsRef<OsStr>) -> Result<Snapshot> {
         let name = EntryName::new(name.as_ref().as_bytes());
-        let take = async move |meta: &MetaClient, directory| {
+        let take = async move |meta: &Rc<MetaClient>, directory| {
             let (name, nonce) = (name.map_err(Errno::from)?, os::random_u128());
             let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
             loop {
@@ -64,7 +66,7 @@ impl Dir {
 
     /// The snapshots of a directory and of the directories below it, the oldest first.
     pub async fn snapshots(&self, path: impl AsRef<Path>) -> Result<Vec<Snapshot>> {
-        let list = async |meta: &MetaClient, directory| {
+        let list = async |meta: &Rc<MetaClient>, directory| {
             let MetaReply::Bytes(top) = meta.read(ReadOp::Path(directory)).await? else {
                 return Err(MetaFailure::Unexpected("a path"));
             };
@@ -86,7 +88,7 @@ impl Dir {
 
     /// Deletes the snapshot with this id, unless it is held. Deleting one that is gone succeeds.
     pub async fn delete_snapshot(&self, id: u64) -> Result<()> {
-        let delete = async move |meta: &MetaClient, _| {
+        let delete = async move |meta: &Rc<MetaClient>, _| {
             meta.snapshot(Request::Delete { snapshot: id, force: false }).await.map(drop)
         };
         self.manage(&format!("delete snapshot {id} below"), Path::new("/"), delete).await
@@ -94,10 +96,26 @@ impl Dir {
 
     /// Sets a directory's schedule of snapshots. An empty retention ends the schedule, and its snapshots stay.
     pub async fn schedule_snapshots(&self, path: impl AsRef<Path>, keep: Retention) -> Result<()> {
-        let schedule = async move |meta: &MetaClient, directory| {
+        let schedule = async move |meta: &Rc<MetaClient>, directory| {
             meta.snapshot(Request::Schedule { directory, keep }).await.map(drop)
         };
         self.manage("schedule snapshots of", path.as_ref(), schedule).await
+    }
+
+    /// A session that keeps [exclusive mounts](crate::exclusive) of this directory and name out, if there is one.
+    pub async fn exclusive_holder(&self, path: impl AsRef<Path>, name: &str) -> Result<Option<Holder>> {
+        let exclusive = Exclusive::new(name, "");
+        let find = async move |meta: &Rc<MetaClient>, directory| {
+            Ok(exclusive.holders(meta, directory).await?.into_iter().next())
+        };
+        self.manage("find the exclusive mount of", path.as_ref(), find).await
+    }
+
+    /// Keeps exclusive mounts of this directory out until the client's session ends; a repeated call covers a new session.
+    /// Several clients can do so at once. `EAGAIN` while there is such a mount.
+    pub async fn block_exclusive_mounts(&self, path: impl AsRef<Path>, exclusive: Exclusive) -> Result<()> {
+        let block = async move |meta: &Rc<MetaClient>, directory| exclusive.block(meta, directory).await;
+        self.manage("block exclusive mounts of", path.as_ref(), block).await
     }
 
     /// Runs `work` on the directory at `path`. The error has the leader's reason for a refusal.
@@ -105,7 +123,7 @@ impl Dir {
         &self,
         verb: &str,
         path: &Path,
-        work: impl AsyncFnOnce(&MetaClient, InodeId) -> Result<T, MetaFailure> + Send + 'static,
+        work: impl AsyncFnOnce(&Rc<MetaClient>, InodeId) -> Result<T, MetaFailure> + Send + 'static,
     ) -> Result<T> {
         let bytes = bytes_of(path);
         let length = bytes.len();

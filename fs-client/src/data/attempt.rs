@@ -81,7 +81,7 @@ impl DataClient {
         let mut patience = Patience::new();
         let is_change = matches!(request, DataRequest::Write { .. } | DataRequest::Zero { .. });
         let is_write = is_change || matches!(request, DataRequest::Sync { .. });
-        let mut wait = None::<crate::meta::DataWait<'_>>;
+        let (mut wait, mut retry) = (None::<crate::meta::DataWait<'_>>, None);
         loop {
             changes.mark_unchanged();
             // A fence that the next session is told of is not for what the last one sent.
@@ -116,6 +116,7 @@ impl DataClient {
                 }
                 (None, _) => Verdict::WaitForMap("its group has no primary".to_owned()),
             };
+            retry.get_or_insert_with(|| self.meta.data_progress.note_retry());
             let (pause, why) = match verdict {
                 Verdict::Done(_) => continue,
                 Verdict::Failed(failure) => return Err(failure),

@@ -2,7 +2,7 @@
 
 use super::link::SessionLink;
 use super::ordered::{ORDERED_MAX, Outcome, Verdict, failure_of};
-use super::{Attachment, MetaClient, MetaFailure, Qualified, Wait, presence};
+use super::{Attachment, MetaClient, MetaFailure, Qualified, Wait};
 use crate::backoff::Backoff;
 use crate::core::cache::Targets;
 use crate::interrupt::Interrupt;
@@ -214,7 +214,7 @@ impl MetaClient {
     ) -> Result<Attempt<T>, MetaFailure> {
         let _changing = self.before_change(&targets).await?;
         let (response, attachment) = loop {
-            let is_refused = || self.is_stopped() && presence::is_change(&call(0, 0).request);
+            let is_refused = || self.refuses(|| call(0, 0).request);
             let sequence = self.room(generation, is_refused).await?;
             let (mut affected, attachment) = (targets.clone(), self.attachments());
             self.begin_change(&mut affected);

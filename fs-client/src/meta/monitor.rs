@@ -39,14 +39,14 @@ impl Monitor {
     /// The leader's status, or else any server's, as [`ask_cluster`] gives it.
     pub async fn status(&mut self, limit: Duration) -> Result<ClusterStatus, String> {
         let answer = match &self.leader {
-            Some(link) => ask(link, &MetaRequest::Status.into()).await.ok(),
+            Some(link) => ask(link, &MetaRequest::Status.into()).await.ok().zip(Some(link.address)),
             None => None,
         };
         let status = match answer {
-            Some(Ok(call::Reply::Meta(MetaReply::Status(status))))
+            Some((Ok(call::Reply::Meta(MetaReply::Status(status))), address))
                 if status.leader == Some(status.answered_by) =>
             {
-                status
+                super::status::located(status, address)
             }
             _ => {
                 self.leader = None;

@@ -16,10 +16,21 @@ pub(super) struct Announcer {
     changes: Cell<u64>,
     /// The attachment and the number of changes at which the leader last accepted it.
     accepted: Cell<Option<(u64, u64)>>,
+    /// The generation of the session that has the lock of an exclusive mount.
+    exclusive_in: Cell<Option<u64>>,
+}
+
+/// Whether it takes a lock, for which others would wait.
+fn is_locking(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Meta(MetaRequest::Write { op: WriteOp::Lock { .. } | WriteOp::KeepLocks(_), .. })
+            | Request::Coordinate { op: Op::Lock { .. }, .. }
+    )
 }
 
 /// Whether a stopped mount must not send it. Locks, and the return of leases, change nothing that was acknowledged.
-pub(super) fn is_change(request: &Request) -> bool {
+fn is_change(request: &Request) -> bool {
     match request {
         Request::Meta(MetaRequest::Write { op, .. }) => !matches!(
             op,
@@ -55,7 +66,26 @@ impl MetaClient {
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.announcer.presence.borrow().as_ref().is_some_and(|presence| presence.stop.is_some())
+        self.is_ousted()
+            || self.announcer.presence.borrow().as_ref().is_some_and(|presence| presence.stop.is_some())
+    }
+
+    /// Whether a stop keeps the request from being sent.
+    pub(super) fn refuses(&self, request: impl FnOnce() -> Request) -> bool {
+        self.is_stopped() && {
+            let request = request();
+            is_change(&request) || (self.is_ousted() && is_locking(&request))
+        }
+    }
+
+    /// Ties the mount to the session of this generation.
+    pub(crate) fn stop_after(&self, generation: u64) {
+        self.announcer.exclusive_in.set(Some(generation));
+    }
+
+    /// Whether an [exclusive](crate::exclusive) mount has lost its session. Nothing ends this stop.
+    pub(crate) fn is_ousted(&self) -> bool {
+        self.announcer.exclusive_in.get().is_some_and(|generation| generation != self.generation())
     }
 
     /// Tells the leader, ahead of later requests, unless it knows. Repeat this: it may not be accepted.

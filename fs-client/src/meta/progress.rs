@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use protocol::DataServerId;
@@ -25,6 +26,8 @@ pub(crate) struct Progress {
     /// Since the last report.
     was_answered: Cell<bool>,
     recalled: Cell<Option<Instant>>,
+    /// Since when some request has been retried. Those requests share it.
+    retried_since: RefCell<Weak<Instant>>,
 }
 
 /// One request that waits for a data server, through all attempts there.
@@ -37,6 +40,20 @@ impl Progress {
     pub(crate) fn wait_for(&self, way: Way) -> Wait<'_> {
         self.waits.borrow_mut().entry(way).or_insert_with(|| (0, Instant::now())).0 += 1;
         Wait { progress: self, way }
+    }
+
+    /// A request is retried for as long as the result is kept.
+    pub(crate) fn note_retry(&self) -> Rc<Instant> {
+        let since = self.retried_since.borrow().upgrade().unwrap_or_else(|| Rc::new(Instant::now()));
+        self.retried_since.replace(Rc::downgrade(&since));
+        since
+    }
+
+    /// For how long requests have been retried, or a server has answered none.
+    pub(crate) fn stall(&self) -> Duration {
+        let retried = self.retried_since.borrow().upgrade().map(|since| *since);
+        let oldest = self.waits.borrow().values().map(|(_, since)| *since).chain(retried).min();
+        oldest.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(super) fn note_recall(&self) {

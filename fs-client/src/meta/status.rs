@@ -111,10 +111,17 @@ pub async fn ask_leader(
     })
 }
 
+/// Gives a server that listens on every address the one at which it has answered.
+pub(super) fn located(mut status: ClusterStatus, address: SocketAddr) -> ClusterStatus {
+    let own = status.metadata.iter_mut().find(|server| server.id == status.answered_by);
+    own.filter(|own| own.address.ip().is_unspecified()).into_iter().for_each(|own| own.address = address);
+    status
+}
+
 async fn ask(endpoint: &Endpoint, address: SocketAddr) -> Result<ClusterStatus, String> {
     let link = MetaLink::open(endpoint, address, drop).await.map_err(|error| error.to_string())?;
     match link.call(&MetaRequest::Status).await {
-        Ok(Ok(MetaReply::Status(status))) => Ok(status),
+        Ok(Ok(MetaReply::Status(status))) => Ok(located(status, address)),
         Ok(Ok(_)) => {
             Err("it gave an answer of the wrong kind; compare the versions of both sides".to_owned())
         }

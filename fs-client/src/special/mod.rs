@@ -369,6 +369,7 @@ impl ZabFs {
             (What::Report(Report::Errors), _) if ![0, self.special.owner.0].contains(&request.uid) => {
                 return Err(Errno::EPERM);
             }
+            (What::Report(Report::Errors), _) if self.meta.is_ousted() => return Err(Errno::ESTALE),
             (What::Report(Report::Errors), _) if write.data.trim_ascii() == b"resume" => self.resume(),
             (What::Report(Report::Errors), _) => return Err(Errno::EINVAL),
             (What::Watch(_), _) => self.special.replays.announce(write.handle, request.pid, &write.data)?,

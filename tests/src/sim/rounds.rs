@@ -77,6 +77,9 @@ impl World {
             self.demand_rest(self.time + HEALING_MS)?;
             if self.time >= simulated_ms {
                 self.demand_current_permissions()?;
+                if self.rng.chance(300) {
+                    self.demand_exclusive_mounts()?;
+                }
                 self.demand_rest(self.time + HEALING_MS)?;
                 return self.begin_round();
             }

@@ -5,6 +5,7 @@ use crate::fs::ZabFs;
 use crate::fuse::Operation;
 use protocol::Errno;
 use protocol::presence::Stop;
+use protocol::text::escape;
 
 impl ZabFs {
     /// Refuses what a stopped mount does not do. A change that passes is checked again before it is sent or deferred.
@@ -26,6 +27,15 @@ impl ZabFs {
 
     /// A line about a stop; nothing while the mount runs.
     pub(crate) fn stop_text(&self) -> String {
+        if self.meta.is_ousted() {
+            let saved = self.meta.stop().and_then(|stop| stop.saved_in);
+            let saved = saved.map(|place| format!("; its deferred work is in {}", escape(&place)));
+            return format!(
+                "STOPPED: this exclusive mount has lost its session, so another may have its directory; it refuses changes \
+                 until it is unmounted{}\n",
+                saved.unwrap_or_default()
+            );
+        }
         let line =
             |stop: Stop| format!("STOPPED: this mount has {}\n", stop.describe(&self.config.mountpoint));
         self.meta.stop().map(line).unwrap_or_default()

@@ -186,6 +186,11 @@ impl Daemon {
         });
     }
 
+    pub(super) fn make_exclusive(&self, is_granted: Rc<Cell<Option<bool>>>) {
+        let meta = self.meta.clone();
+        self.tasks.spawn_local(async move { is_granted.set(Some(simulation::make_exclusive(&meta).await)) });
+    }
+
     pub(super) fn is_attached(&self) -> bool {
         self.meta.leader_address().is_some()
     }

@@ -1,6 +1,6 @@
 //! A machine with one mount: its kernel, its processes and the mount's daemon.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -230,6 +230,10 @@ impl Host {
             kernel.writes_through.set(is_on);
             daemon.set_write_through(is_on);
         }
+    }
+
+    pub(super) fn make_exclusive(&self, is_granted: Rc<Cell<Option<bool>>>) {
+        self.mounted.as_ref().expect("the cluster has healed").daemon.make_exclusive(is_granted);
     }
 
     pub(super) fn session(&self) -> Option<Session> {

@@ -51,6 +51,8 @@ pub(super) enum Invariant {
     SilenceCostsNoWork,
     /// Nobody is told that a lock is held by a session whose timeout has passed.
     StaleSessionsYield,
+    /// One exclusive mount has a directory at a time, and its predecessor changes nothing, also after `zabfs resume`.
+    ExclusiveMountsExclude,
     /// A directory never holds more than its quota, and only the call that would exceed it gets `EDQUOT`.
     QuotasHold,
     /// A file that was removed is in the trash, whether the removal was deferred or not.

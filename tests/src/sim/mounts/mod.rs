@@ -19,6 +19,7 @@ mod claims;
 mod commits;
 mod daemon;
 mod env;
+mod exclusive;
 mod executor;
 mod extensions;
 mod grants;
