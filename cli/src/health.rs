@@ -1,5 +1,6 @@
 //! The problems of `zabfs status --check`, each with its severity and its cause or consequence.
 
+use crate::chart::{self, advice};
 use protocol::fleet::Hosts;
 use protocol::map::ClusterMap;
 use protocol::meta::{ClusterStatus, DataServerStatus};
@@ -43,7 +44,10 @@ impl Problem {
             severity: Severity::Error,
             text: "no metadata server answers".to_owned(),
             detail: why.to_owned(),
-            cure: Some("Run 'zabfs doctor' on this machine, and 'systemctl status zabfs' on the servers."),
+            cure: Some(advice(
+                "Run 'zabfs doctor' on this machine, and 'systemctl status zabfs' on the servers.",
+                chart::NO_QUORUM,
+            )),
         }
     }
 }
@@ -93,7 +97,7 @@ pub(crate) fn problems(status: &ClusterStatus, hosts: &Hosts) -> Vec<Problem> {
             severity: if is_grave { Severity::Error } else { severity },
             // Intact disks refuse an outdated leader, and need no cure of their own.
             cure: if is_outdated {
-                text.ends_with("looking").then_some(DISSENTER)
+                text.ends_with("looking").then(|| advice(DISSENTER, chart::NO_QUORUM))
             } else {
                 cure(&text, status)
             },
@@ -118,31 +122,40 @@ fn cure(problem: &str, status: &ClusterStatus) -> Option<&'static str> {
     let is = |start: &str, end: &str| problem.starts_with(start) && problem.ends_with(end);
     Some(match () {
         () if problem == "no metadata server leads" || is("metadata server", "leads and does not answer") => {
-            "Start a majority of the voters. If those are lost for good, see 'zabfs machine restore'."
+            advice(
+                "Start a majority of the voters. If those are lost for good, see 'zabfs machine restore'.",
+                chart::NO_QUORUM,
+            )
         }
-        () if is("data server", "is down") && lacks_data => {
+        () if is("data server", "is down") && lacks_data => advice(
             "Run 'zabfs disk list' on its machine, and mount a missing disk. Keep the disk while data is lost: if it was given up, \
-             'zabfs disk add MOUNTPOINT --take-back' uses it again."
-        }
-        () if status.data.iter().any(is_emptied) => {
+             'zabfs disk add MOUNTPOINT --take-back' uses it again.",
+            chart::DATA_MISSING,
+        ),
+        () if status.data.iter().any(is_emptied) => advice(
             "Run 'zabfs disk list' on its machine. Mount a missing disk, or run 'zabfs disk replace' for a dead one. If its \
-             machine is gone, run 'zabfs data remove'."
-        }
-        () if is("data server", "is down") => {
-            "Run 'zabfs disk list' on its machine. Mount a missing disk, or run 'zabfs disk replace' for a dead one."
-        }
-        () if is("metadata server", "unreachable") => {
-            "Start its machine. If that is lost, run 'zabfs join TOKEN --replace NAME' on a new one."
-        }
+             machine is gone, run 'zabfs data remove'. A disk that was given up returns with 'zabfs disk add --take-back'.",
+            chart::SERVER_DOWN,
+        ),
+        () if is("data server", "is down") => advice(
+            "Run 'zabfs disk list' on its machine. Mount a missing disk, or run 'zabfs disk replace' for a dead one.",
+            chart::SERVER_DOWN,
+        ),
+        () if is("metadata server", "unreachable") => advice(
+            "Start its machine. If that is lost, run 'zabfs join TOKEN --replace NAME' on a new one.",
+            chart::SERVER_DOWN,
+        ),
         () if problem.contains("placement groups are uncertain") => {
             "Start the data servers that are down. For disks that are gone, see 'zabfs data lost' and 'zabfs data salvage'."
         }
+        () if problem.contains("placement groups are down") => {
+            "Start the data servers that are down. If those were declared lost, take back their disks that still exist, and run \
+             'zabfs data salvage'."
+        }
         () if problem.contains("placement groups are")
-            && (problem.contains("undersized")
-                || problem.contains("are down")
-                || problem.ends_with("active+degraded")) =>
+            && (problem.contains("undersized") || problem.ends_with("active+degraded")) =>
         {
-            "Start the data servers that are down, or join another machine."
+            advice("Start the data servers that are down, or join another machine.", chart::DEGRADED)
         }
         () => return None,
     })

@@ -5,6 +5,7 @@ mod address;
 mod admin;
 mod balance_command;
 mod bench_command;
+mod chart;
 mod client_arguments;
 mod cluster_file;
 mod cold;

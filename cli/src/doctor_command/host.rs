@@ -1,7 +1,7 @@
 //! The checks that need no cluster: kernel, FUSE, file systems, time service and socket buffers.
 
 use super::Finding;
-use crate::file_system;
+use crate::{chart, file_system};
 use fs_client::fuse::KernelOffer;
 use fs_client::fuse::mount::{FUSERMOUNT, is_privileged};
 use fs_client::status_text::bytes;
@@ -14,7 +14,11 @@ use std::path::{Path, PathBuf};
 
 pub(super) fn check(disks: &[PathBuf]) -> Vec<Finding> {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut findings = vec![kernel(release.trim(), KernelOffer::ask()), fuse()];
+    let mut findings = match chart::is_pod() {
+        // It mounts nothing.
+        true => Vec::new(),
+        false => vec![kernel(release.trim(), KernelOffer::ask()), fuse()],
+    };
     findings.extend(disks.iter().map(|dir| disk(dir)));
     findings.extend([socket_buffers(), time_service()]);
     findings
@@ -114,7 +118,11 @@ fn socket_buffers() -> Finding {
     Finding::warning(
         CHECK,
         format!("this user gets socket buffers of only {}, so bursts lose packets", bytes(granted as u64)),
-        format!("Run 'sysctl -w {}' as root, and add that to /etc/sysctl.d.", settings.join(" ")),
+        format!(
+            "Run 'sysctl -w {}' as root{}, and add that to /etc/sysctl.d.",
+            settings.join(" "),
+            chart::advice("", " on this pod's node")
+        ),
     )
 }
 

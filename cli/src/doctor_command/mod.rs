@@ -88,6 +88,7 @@ impl DoctorCommand {
             }
         }
         let disks = match &self.disk[..] {
+            [] if crate::chart::is_pod() => vec![SERVER_ROOT.into()],
             [] => homes.iter().filter(|home| certificates::is_server(&home.join("tls"))).cloned().collect(),
             given => given.to_vec(),
         };

@@ -147,6 +147,10 @@ fn unreachable(name: &str, address: SocketAddr, error: &TransportError) -> Findi
         TransportError::Refused { .. } | TransportError::RefusedByPeer { .. } => {
             "Both sides need valid certificates of one cluster, the same protocol version, and correct clocks.".to_owned()
         }
+        _ if crate::chart::is_pod() => format!(
+            "Run 'kubectl describe' on the server's pod, and let UDP port {} through the NetworkPolicies.",
+            address.port()
+        ),
         _ => format!(
             "Start the server, or let UDP port {} through the firewalls. If its address has changed, run 'zabfs machine set-address' there.",
             address.port()
