@@ -7,9 +7,12 @@
 //! | `node` | CSI's Identity and Node services |
 //! | `mounter` | owns the mount processes of a node |
 //! | `setup` | the certificates of the chart's own servers |
+//! | `disk_check` | keeps those servers from starting on the wrong disks |
+//! | `updater` | replaces servers and mounters after an upgrade |
 
 mod access;
 mod controller;
+mod disk_check;
 mod events;
 mod monitoring;
 mod mount_options;
@@ -18,6 +21,7 @@ mod mounts;
 mod node;
 mod setup;
 mod socket;
+mod updater;
 mod volumes;
 
 use anyhow::Context as _;
@@ -41,6 +45,10 @@ enum Command {
     Mounter(mounter::Arguments),
     /// Make the certificates of the chart's own servers once, and the directory of the volumes
     Setup(setup::Arguments),
+    /// Wait until a server of the chart may start on its disk
+    CheckDisk(disk_check::Arguments),
+    /// Replace outdated servers one at a time, and retire outdated mounters
+    Updater(updater::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -64,6 +72,8 @@ fn run(command: Command) -> anyhow::Result<()> {
             Command::Node(arguments) => node::run(arguments).await,
             Command::Mounter(arguments) => mounter::run(arguments).await,
             Command::Setup(arguments) => setup::run(arguments).await,
+            Command::CheckDisk(arguments) => disk_check::run(arguments).await,
+            Command::Updater(arguments) => updater::run(arguments).await,
         }
     });
     // A thread may wait for a mount whose servers are gone.

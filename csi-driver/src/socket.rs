@@ -11,9 +11,13 @@ use tokio::net::{UnixListener, UnixStream};
 /// The pause after `accept` has failed, as it does without free descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Keeps a second process of this kind out for as long as the file is open.
+/// Keeps a second process of this kind out for as long as the file is open. The file keeps its mtime.
 pub(crate) fn lock(path: &Path) -> anyhow::Result<File> {
-    let file = File::create(path).with_context(|| format!("cannot create {}", escape_path(path)))?;
+    let file = File::options()
+        .append(true)
+        .create(true)
+        .open(path)
+        .with_context(|| format!("cannot create {}", escape_path(path)))?;
     file.try_lock().with_context(|| format!("another process has locked {}", escape_path(path)))?;
     Ok(file)
 }

@@ -20,6 +20,8 @@ const DELETED: &str = ".deleted";
 const RETIRED_MAX: usize = protocol::quota::QUOTAS_MAX as usize;
 /// Has the volume's name. Only a privileged pod can change a `trusted.` attribute.
 const MARK: &str = "trusted.zabfs.volume";
+/// Has `NAMESPACE/NAME` of the claim that it was made for, in case Kubernetes' objects are lost.
+const CLAIM: &str = "trusted.zabfs.claim";
 const POOL: &str = "zabfs.pool";
 /// Any pod can write. A pod's `fsGroup` or a `chmod` narrows that.
 const MODE: u32 = 0o777;
@@ -31,6 +33,7 @@ pub(crate) struct Properties {
     pub(crate) inodes: Option<u64>,
     pub(crate) pool: Option<String>,
     pub(crate) snapshots: Retention,
+    pub(crate) claim: String,
 }
 
 /// The volumes in a client's root.
@@ -56,6 +59,7 @@ impl Volumes {
         unless(ErrorKind::AlreadyExists, client.create_dir_with_mode(NEW, 0o700).await)?;
         client.create_dir_with_mode(&new, MODE).await?;
         client.set_xattr(&new, MARK, name, SetXattr::Either).await?;
+        client.set_xattr(&new, CLAIM, properties.claim.as_str(), SetXattr::Either).await?;
         if let Some(pool) = &properties.pool {
             let set = client.set_xattr(&new, POOL, pool.as_str(), SetXattr::Either).await;
             set.with_context(|| {

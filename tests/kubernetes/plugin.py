@@ -13,6 +13,7 @@ from support import TIMEOUT, wait_until
 
 MESSAGES, SERVICES = grpc.protos_and_services("csi.proto")
 MANY_WRITERS = {"mount": {}, "access_mode": {"value": 5}}
+ONE_POD, ONE_NODE = ({"mount": {}, "access_mode": {"value": mode}} for mode in (6, 7))
 # The test has a network namespace of its own.
 PORT = 9703
 
@@ -28,10 +29,11 @@ def children(process: subprocess.Popen[bytes]) -> list[int]:
 
 
 class Node:
-    def __init__(self, home: Path, servers: str, identity: Path) -> None:
+    def __init__(self, home: Path, servers: str, identity: Path, number: int = 1) -> None:
+        self.port = PORT + number
         self.home, self.dir, self.log = home, home / "csi", home / "log"
-        self.flags = ["--node=n1", "--no-kubernetes", f"--servers={servers}", f"--identity={identity}"]
-        self.contexts: dict[str, dict[str, str]] = {}
+        self.flags = [f"--node=n{number}", "--no-kubernetes", f"--servers={servers}", f"--identity={identity}"]
+        self.staged: dict[str, dict[str, Any]] = {}
         home.mkdir()
         self.start_mounter()
         self.start_plugin()
@@ -44,12 +46,13 @@ class Node:
         assert process.poll() is None, self.log.read_text()
         return process
 
-    def start_mounter(self) -> None:
+    def start_mounter(self, uid: str = "") -> None:
         flags = [f"--zabfs={os.environ['ZABFS_BIN']}", f"--rescue-dir={self.home}/rescue"]
-        self.mounter = self.spawn("mounter", "mounter.sock", *flags)
+        flags += [f"--pod-uid={uid}"] if uid else []
+        self.mounter = self.spawn("mounter", f"m-{uid}.sock" if uid else "mounter.sock", *flags)
 
     def start_plugin(self) -> None:
-        self.plugin = self.spawn("node", "csi.sock", f"--http-port={PORT}", *self.flags)
+        self.plugin = self.spawn("node", "csi.sock", f"--http-port={self.port}", *self.flags)
         # kubelet registers a plugin with this authority, which is no valid one.
         options = [("grpc.default_authority", f"{self.dir}/csi.sock"), ("grpc.use_local_subchannel_pool", 1)]
         self.channel = grpc.insecure_channel(f"unix://{self.dir}/csi.sock", options)
@@ -73,7 +76,7 @@ class Node:
             subprocess.run(["umount", "-cil", point], check=False)
 
     def metrics(self) -> list[str]:
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", PORT, timeout=TIMEOUT)) as connection:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)) as connection:
             connection.request("GET", "/metrics")
             return connection.getresponse().read().decode().splitlines()
 
@@ -87,10 +90,10 @@ class Node:
 
     def stage(self, volume: str, **fields: Any) -> None:
         self.calls.NodeStageVolume(MESSAGES.Stage(**self.common(volume) | fields), TIMEOUT, wait_for_ready=True)
-        self.contexts[volume] = fields.get("volume_context", {})
+        self.staged[volume] = {key: fields[key] for key in ("volume_context", "volume_capability") if key in fields}
 
     def publish(self, volume: str, pod: str, **fields: Any) -> Path:
-        own = {"target_path": str(self.home / pod), "volume_context": self.contexts.get(volume)}
+        own = {"target_path": str(self.home / pod)} | self.staged.get(volume, {})
         request = MESSAGES.Publish(**self.common(volume) | own | fields)
         self.calls.NodePublishVolume(request, TIMEOUT, wait_for_ready=True)
         return self.home / pod

@@ -1,8 +1,11 @@
 """CSI's calls on the node plugin's socket. TEST_DIR/a is a mount of the whole cluster, and PID_SERVERS its servers."""
 
+import contextlib
+import fcntl
 import itertools
 import json
 import os
+import re
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +14,16 @@ from typing import Any
 
 import grpc
 import pytest
-from plugin import MANY_WRITERS, MESSAGES, SERVICES, Node, children, mountpoints
+from plugin import (
+    MANY_WRITERS,
+    MESSAGES,
+    ONE_NODE,
+    ONE_POD,
+    SERVICES,
+    Node,
+    children,
+    mountpoints,
+)
 from support import TIMEOUT, error_of, failure, run, wait_until, zabfs
 
 HERE, SITE = Path(os.environ["TEST_DIR"]), Path(os.environ["ZABFS_DIR"])
@@ -39,6 +51,13 @@ def identity():
 @pytest.fixture
 def node(identity):
     node = Node(HERE / f"node{next(NUMBERS)}", SERVERS, identity)
+    yield node
+    node.close()
+
+
+@pytest.fixture
+def other(identity):
+    node = Node(HERE / f"node{next(NUMBERS)}", SERVERS, identity, 2)
     yield node
     node.close()
 
@@ -96,6 +115,7 @@ def test_every_call_can_be_repeated_at_once_and_after_a_restart(node):
     assert usage == [(1, 8 << 20, 1 << 20, 7 << 20), (2, 100, 2, 98)] and not stats.volume_condition.abnormal
     assert refusal(node.publish, path, "reader")[0] == Code.ALREADY_EXISTS
     assert refusal(node.stage, path, volume_capability=with_flags("noexec"))[0] == Code.ALREADY_EXISTS
+    assert refusal(node.publish, path, "pod0", volume_capability=with_flags("ro"))[0] == Code.ALREADY_EXISTS
     assert refusal(node.unstage, path)[0] == Code.FAILED_PRECONDITION
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda pod: node.unpublish(path, pod), ["pod0", "pod1", "reader"] * 2))
@@ -118,7 +138,8 @@ def test_a_wrong_request_gets_its_code_and_cause(node, identity):
         ({"volume_context": {"cache": "full,suid"}}, invalid, "not a cache mode"),
         ({"volume_context": {"Path": "/"}}, invalid, "'Path' is not known"),
         ({"volume_id": "/volumes/../private"}, Code.NOT_FOUND, "absolute path"),
-        ({"volume_id": "/volumes/missing"}, Code.UNAVAILABLE, "No such file"),
+        ({"volume_id": "/volumes/missing"}, Code.NOT_FOUND, "No such file"),
+        ({"volume_id": f"{path}/.snap/missing"}, Code.NOT_FOUND, "No such file"),
         ({"volume_id": "/private"}, Code.UNAVAILABLE, "outside the subtree /volumes"),
         ({"secrets": {"ca.pem": ""}}, invalid, "cert.pem"),
         ({"secrets": secret(identity) | {"key.pem": "x"}}, Code.UNAVAILABLE, "certificate"),
@@ -128,7 +149,7 @@ def test_a_wrong_request_gets_its_code_and_cause(node, identity):
         got, message = refusal(node.stage, path, **fields)
         assert got == code and cause in message, (fields, got, message)
     assert refusal(node.publish, volume(), "pod")[0] == precondition
-    assert refusal(node.publish, "/volumes/missing", "pod", staging_target_path=node.staging(path))[0] == Code.UNAVAILABLE
+    assert refusal(node.publish, "/volumes/missing", "pod", staging_target_path=node.staging(path))[0] == Code.NOT_FOUND
     assert refusal(node.publish, path, "pod", target_path="pod")[0] == invalid
     assert refusal(node.stats, path, "pod")[0] == Code.NOT_FOUND
     assert refusal(node.at, "NodeUnpublishVolume", path, "")[0] == invalid
@@ -192,6 +213,100 @@ def test_a_stopped_mount_is_replaced_after_its_last_pod(node):
     node.unpublish(path, "old")
     (node.publish(path, "new") / "again").write_text("x")
     assert os.listdir(node.home / "rescue")
+
+
+def test_a_volume_for_one_node_passes_on_after_its_last_pod(node, other):
+    path = volume()
+    old = started(node, path, "old", volume_capability=ONE_NODE)
+    (node.publish(path, "neighbour") / "file").write_text("old")
+    code, message = refusal(other.stage, path, volume_capability=ONE_NODE)
+    assert code == Code.FAILED_PRECONDITION and "node n1" in message and not os.listdir(old / ".zabfs/locks")
+    # Another volume may have the directory, and so may this one once it is for many nodes.
+    started(other, "twin", "twin", volume_capability=ONE_NODE, volume_context={"path": path})
+    started(other, path, "shared")
+    other.unpublish(path, "shared")
+    assert "node n1" in refusal(other.publish, path, "new", volume_capability=ONE_NODE)[1]
+    for pod in ("old", "neighbour"):
+        node.unpublish(path, pod)
+    node.unstage(path)
+    assert (other.publish(path, "new", volume_capability=ONE_POD) / "file").read_text() == "old"
+    assert refusal(other.publish, path, "second", volume_capability=ONE_POD)[0] == Code.FAILED_PRECONDITION
+
+
+@pytest.mark.parametrize("cause", ["eviction", "silence"])
+def test_a_replaced_holder_changes_nothing(node, other, cause):
+    path = volume()
+    flags = ONE_NODE | {"mount": {"mount_flags": ["session_timeout=2", "errors=continue"]}}
+    old = started(node, path, "old", volume_capability=flags)
+    (mount,) = children(node.mounter)
+
+    def is_staged():
+        with contextlib.suppress(grpc.RpcError):
+            return other.stage(path, volume_capability=ONE_NODE) is None
+
+    with (old / "file").open("wb", 0) as file:
+        file.write(bytes(100_000))
+        if cause == "eviction":
+            command = re.findall(r"'zabfs (.*)'", refusal(other.stage, path, volume_capability=ONE_NODE)[1])[0]
+            zabfs(*command.split())
+        else:
+            os.kill(mount, signal.SIGSTOP)
+        wait_until(is_staged)
+        new = other.publish(path, "new")
+        (new / "file").write_text("new")
+        os.kill(mount, signal.SIGCONT)
+        assert error_of(os.pwrite, file.fileno(), b"old", 0) != "ok"
+        wait_until(lambda: "exclusive mount has lost" in (old / ".zabfs/errors").read_text())
+        assert "was exclusive" in failure("resume", old)
+        assert [error_of(call) for call in ((old / "more").touch, (old / "file").unlink)] == ["EROFS", "EROFS"]
+        assert error_of(fcntl.flock, file, fcntl.LOCK_EX | fcntl.LOCK_NB) != "ok"
+    assert os.listdir(new) == ["file"] and (new / "file").read_text() == "new"
+    node.unpublish(path, "old")
+    assert "node n2" in refusal(node.publish, path, "again")[1]
+
+
+def test_a_mount_of_an_older_driver_keeps_its_volume(node, other):
+    path = volume()
+    old = started(node, path, "old")
+    # That driver made no such record, and mounted a volume for one node like any other.
+    next(node.dir.glob("volumes/*/mount.json")).unlink()
+    wait_until(lambda: "node n1" in zabfs("locks", "--json"))
+    assert "older driver" in refusal(other.stage, path, volume_capability=ONE_NODE)[1]
+    assert node.publish(path, "neighbour", volume_capability=ONE_NODE).stat().st_dev == old.stat().st_dev
+    for pod in ("old", "neighbour"):
+        node.unpublish(path, pod)
+    node.publish(path, "new", volume_capability=ONE_NODE)
+    assert "session evict" in refusal(other.stage, path, volume_capability=ONE_NODE)[1]
+    node.unpublish(path, "new")
+    node.unstage(path)
+
+
+def test_the_newest_mounter_takes_the_volumes_that_no_pod_uses(node):
+    used, idle, first = volume(), volume(), node.mounter
+    pod = started(node, used, "pod")
+    node.stage(idle)
+    node.start_mounter("b")
+    second = node.mounter
+    node.publish(idle, "idle")
+    assert node.publish(used, "neighbour").stat().st_dev == pod.stat().st_dev
+    node.start_mounter("a")
+    node.stage(volume())
+    assert [len(children(mounter)) for mounter in (first, second, node.mounter)] == [1, 1, 1]
+    for path, pods in ((used, ("pod", "neighbour")), (idle, ("idle",))):
+        for name in pods:
+            node.unpublish(path, name)
+        node.unstage(path)
+    for mounter in (first, second):
+        assert not children(mounter)
+        mounter.terminate()
+    assert [first.wait(TIMEOUT), second.wait(TIMEOUT)] == [0, 0] and not list(node.dir.glob("m-b.*"))
+
+
+def test_a_pod_in_a_user_namespace_is_told(node):
+    (node.home / "uid/volumes/csi/name").mkdir(parents=True)
+    (node.home / "uid/userns").touch()
+    started(node, volume(), "uid/volumes/csi/name/mount")
+    wait_until(lambda: "hostUsers: false" in node.log.read_text())
 
 
 def test_a_shared_handle_gives_no_pod_the_wrong_directory_or_options(node):

@@ -19,6 +19,10 @@ use protocol::text::escape;
 /// Kubernetes sets it on a claim that needs a volume now. With `WaitForFirstConsumer` that is after a pod was scheduled.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+/// It takes precedence over `storageClassName`.
+const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+const MANY_WRITERS: &str = "ReadWriteMany";
+const MANY_READERS: &str = "ReadOnlyMany";
 pub(super) const STORAGE: &str = "storage";
 
 /// One installation of the driver.
@@ -40,6 +44,24 @@ pub(super) fn bound_volume(claim: &PersistentVolumeClaim) -> Option<&str> {
 
 pub(super) fn requested(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
     claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE)
+}
+
+pub(super) fn class_name(claim: &PersistentVolumeClaim) -> Option<&String> {
+    claim.annotations().get(BETA_CLASS).or(claim.spec.as_ref()?.storage_class_name.as_ref())
+}
+
+/// The access modes of a volume, if its first is too narrow: kubelet tells the node plugin no other.
+///
+/// As for Kubernetes' attachable volumes, any mode for many nodes lets several nodes mount it.
+pub(super) fn reordered_modes(modes: &[String]) -> Option<Vec<String>> {
+    let is_shared = |mode: &String| [MANY_WRITERS, MANY_READERS].contains(&mode.as_str());
+    let others = modes.iter().map(String::as_str).filter(|mode| *mode != MANY_WRITERS);
+    (!is_shared(modes.first()?) && modes.iter().any(is_shared))
+        .then(|| [MANY_WRITERS].into_iter().chain(others).map(str::to_owned).collect())
+}
+
+pub(super) fn access_modes(volume: &PersistentVolume) -> &[String] {
+    volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default()
 }
 
 fn wants_more(claim: &PersistentVolumeClaim) -> Option<bool> {
@@ -117,6 +139,8 @@ impl Driver {
                 == Some("Released"),
             has_finalizer: volume.finalizers().contains(&self.finalizer()),
             is_deleting: volume.metadata.deletion_timestamp.is_some(),
+            looks_exclusive: reordered_modes(access_modes(volume)).is_some()
+                && self.path_of(volume).is_some(),
         }
     }
 
@@ -150,13 +174,14 @@ impl Driver {
         let size = requested(claim).context("the claim requests no storage")?;
         let (mut properties, cache) = parameters(class).with_context(in_class)?;
         properties.bytes = quantity::whole(size)?;
+        properties.claim = format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any());
         mount_options::check(class.mount_options.as_deref().unwrap_or_default()).with_context(in_class)?;
 
         let (name, policy) =
             (own_volume(claim), class.reclaim_policy.clone().unwrap_or_else(|| "Delete".into()));
         let mut access_modes = spec.access_modes.clone().unwrap_or_default();
-        // kubelet tells the node plugin only the first.
-        access_modes.sort_by_key(|mode| mode == "ReadOnlyMany");
+        access_modes.sort_by_key(|mode| mode == MANY_READERS);
+        let access_modes = reordered_modes(&access_modes).unwrap_or(access_modes);
         let volume = PersistentVolume {
             metadata: ObjectMeta {
                 name: Some(name.clone()),
@@ -239,7 +264,13 @@ mod tests {
         let snapshots = "hourly=2".parse().unwrap();
         assert_eq!(
             properties,
-            Properties { bytes: 1 << 30, inodes: Some(1000), pool: Some("fast".into()), snapshots }
+            Properties {
+                bytes: 1 << 30,
+                inodes: Some(1000),
+                pool: Some("fast".into()),
+                snapshots,
+                claim: "n/a".into()
+            }
         );
         assert_eq!(driver().directory_of(&made).unwrap(), "pvc-17");
         let facts = driver().read_volume(&made);
@@ -251,6 +282,34 @@ mod tests {
         let retained =
             driver().read_volume(&design(&json!({}), &json!({"reclaimPolicy": "Retain"})).unwrap().1);
         assert!(!retained.is_disposable && !retained.has_finalizer);
+    }
+
+    #[test]
+    fn only_a_volume_without_a_mode_for_many_nodes_is_exclusive() {
+        let first = |modes: Value| {
+            let made = design(&json!({"accessModes": modes}), &json!({})).unwrap().1;
+            assert!(!driver().read_volume(&made).looks_exclusive);
+            access_modes(&made)[0].clone()
+        };
+        assert_eq!(first(json!(["ReadWriteOnce", "ReadWriteMany"])), MANY_WRITERS);
+        assert_eq!(first(json!(["ReadOnlyMany", "ReadWriteOnce"])), MANY_WRITERS);
+        for alone in ["ReadWriteOnce", "ReadWriteOncePod", MANY_READERS] {
+            assert_eq!(first(json!([alone])), alone);
+        }
+        let step = |driver_name: &str, modes: Value| {
+            let spec = json!({"accessModes": modes, "csi": {"driver": driver_name, "volumeHandle": "/a"}});
+            driver().read_volume(&from_value(json!({"metadata": {}, "spec": spec})).unwrap()).next_step()
+        };
+        assert!(step("csi.zabfs", json!(["ReadWriteOnce", "ReadWriteMany"])).is_some());
+        assert!(step("other", json!(["ReadWriteOnce", "ReadWriteMany"])).is_none());
+        assert!(step("csi.zabfs", json!(["ReadOnlyMany", "ReadWriteMany"])).is_none());
+    }
+
+    #[test]
+    fn the_beta_annotation_names_a_class() {
+        let claim =
+            from_value(json!({"metadata": {"annotations": {BETA_CLASS: "old"}}, "spec": {}})).unwrap();
+        assert_eq!(class_name(&claim).unwrap(), "old");
     }
 
     #[test]

@@ -63,10 +63,14 @@ pub(super) struct Volume {
     pub(super) is_released: bool,
     pub(super) has_finalizer: bool,
     pub(super) is_deleting: bool,
+    /// It is for many nodes, and its first access mode is for one.
+    pub(super) looks_exclusive: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VolumeStep {
+    /// Puts a mode for many nodes first.
+    ReorderModes,
     AddFinalizer,
     RemoveFinalizer,
     /// Deletes the object if it has not changed. So a switch to `Retain` either wins or is seen to be late.
@@ -81,6 +85,7 @@ impl Volume {
         let stays = !self.is_disposable || (self.is_deleting && !self.is_claimed);
         let is_unused = self.is_claimed && self.is_released;
         match (self.has_finalizer, self.is_deleting) {
+            _ if self.looks_exclusive && !self.is_released => Some(VolumeStep::ReorderModes),
             (has_finalizer, _) if stays => has_finalizer.then_some(VolumeStep::RemoveFinalizer),
             (false, false) => Some(VolumeStep::AddFinalizer),
             (false, true) => None,

@@ -55,6 +55,7 @@ impl World {
         self.pending = match (volume, claim) {
             (Some(VolumeStep::AddFinalizer), _) => vec![Effect::VolumeFinalizer(true)],
             (Some(VolumeStep::RemoveFinalizer), _) => vec![Effect::VolumeFinalizer(false)],
+            (Some(VolumeStep::ReorderModes), _) => unreachable!("the controller's own volumes are in order"),
             (Some(VolumeStep::Condemn), _) => vec![Effect::Condemn],
             (Some(VolumeStep::Retire), _) => vec![Effect::Retire, Effect::VolumeFinalizer(false)],
             (_, Some(ClaimStep::AddFinalizer)) => vec![Effect::ClaimFinalizer(true)],

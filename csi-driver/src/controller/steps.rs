@@ -1,7 +1,9 @@
 //! Takes one step for an object. The step is chosen from the API server's present state, never from a cache.
 
 use super::cluster::Cluster;
-use super::objects::{Driver, STORAGE, bound_volume, own_volume, requested};
+use super::objects::{
+    Driver, STORAGE, access_modes, bound_volume, class_name, own_volume, reordered_modes, requested,
+};
 use super::plan::{ClaimStep, VolumeStep};
 use super::quantity;
 use crate::events::Events;
@@ -88,6 +90,12 @@ impl Steps {
         let Some(step) = self.driver.read_volume(&volume).next_step() else { return Ok(()) };
         let work = async {
             match step {
+                VolumeStep::ReorderModes => {
+                    let spec = json!({"accessModes": reordered_modes(access_modes(&volume))});
+                    let patch =
+                        json!({"metadata": {"resourceVersion": volume.resource_version()}, "spec": spec});
+                    Ok(api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)?)
+                }
                 VolumeStep::AddFinalizer => self.set_finalizer(&api, &volume, true).await,
                 VolumeStep::RemoveFinalizer => self.set_finalizer(&api, &volume, false).await,
                 VolumeStep::Condemn => {
@@ -104,7 +112,11 @@ impl Steps {
                 }
             }
         };
-        self.report(&volume.object_ref(&()), ("delete", "VolumeFailedDelete"), work).await
+        let names = match step {
+            VolumeStep::ReorderModes => ("provision", "ProvisioningFailed"),
+            _ => ("delete", "VolumeFailedDelete"),
+        };
+        self.report(&volume.object_ref(&()), names, work).await
     }
 
     /// Runs a step. Its failure becomes an Event with this reason.
@@ -132,8 +144,7 @@ impl Steps {
     }
 
     async fn design(&self, claim: &PersistentVolumeClaim) -> anyhow::Result<(Properties, PersistentVolume)> {
-        let name = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
-        let name = name.context("the claim has no storageClassName")?;
+        let name = class_name(claim).context("the claim has no storageClassName")?;
         let class = Api::<StorageClass>::all(self.client.clone()).get_opt(name).await?;
         self.driver
             .design(claim, &class.with_context(|| format!("there is no StorageClass {}", escape(name)))?)

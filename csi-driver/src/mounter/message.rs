@@ -1,6 +1,6 @@
 //! What the node plugin asks of the mounter: one line of JSON each way, on a connection of its own.
 //!
-//! A mounter runs until its node is drained, so it can be releases older than the plugin. Only add to these types.
+//! A mounter runs until its last mount has ended, so it can be releases older than the plugin. Only add to these types.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -9,8 +9,6 @@ use std::path::{Path, PathBuf};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
-/// The mounter's socket in the driver's directory.
-pub(crate) const SOCKET: &str = "mounter.sock";
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
 /// Both may be repeated.

@@ -2,10 +2,12 @@
 //!
 //! It has no configuration of the cluster and no access to Kubernetes. After SIGTERM it outlasts the pods that use its mounts.
 
+pub(crate) mod address;
 pub(crate) mod message;
 mod process;
 
 use crate::{mounts, socket};
+use address::Address;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use fs_client::fuse::mountinfo;
@@ -35,6 +37,9 @@ pub(crate) struct Arguments {
     /// The program that mounts
     #[arg(long, value_name = "PROGRAM", default_value = "zabfs")]
     zabfs: PathBuf,
+    /// The UID of its pod, so that it can run beside other mounters [default: it listens on mounter.sock]
+    #[arg(long, value_name = "UID")]
+    pod_uid: Option<String>,
 }
 
 struct Mounter {
@@ -47,8 +52,10 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let termination = crate::termination()?;
     ensure!(!arguments.rescue_dir.contains(','), "--rescue-dir cannot have a comma");
     std::fs::create_dir_all(&arguments.dir).context("cannot make the driver's directory")?;
-    let _lock = socket::lock(&arguments.dir.join("mounter.lock"))?;
-    let listener = socket::listen(&arguments.dir.join(message::SOCKET))?;
+    let address = arguments.pod_uid.as_deref().map(Address::of_pod).unwrap_or_default();
+    let files = [address.socket(&arguments.dir), address.lock(&arguments.dir)];
+    let _lock = socket::lock(&files[1])?;
+    let listener = socket::listen(&files[0])?;
     let mounter =
         Arc::new(Mounter { arguments, processes: Mutex::default(), is_ending: AtomicBool::new(false) });
     let serving = mounter.clone();
@@ -59,6 +66,9 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     });
     termination.await;
     mounter.drain().await;
+    if address != Address::default() {
+        files.iter().for_each(|file| _ = std::fs::remove_file(file));
+    }
     Ok(())
 }
 
@@ -94,7 +104,7 @@ impl Mounter {
             _ = leaving.ended().await;
         }
         if self.is_ending.load(Ordering::Relaxed) {
-            return Err("this node's mounter is terminating, and waits for the pods that use its mounts; drain the node".into());
+            return Err("its mounter is terminating, and waits for the pods that use its mounts; delete this volume's other pods on this node".into());
         }
         let process = match self.owner(mountpoint).filter(|process| !process.has_ended()) {
             Some(process) => process,

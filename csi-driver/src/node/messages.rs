@@ -8,6 +8,9 @@ use std::collections::BTreeMap;
 pub(super) mod access_mode {
     pub(in crate::node) const KNOWN: std::ops::RangeInclusive<i32> = 1..=7;
     pub(in crate::node) const READER_ONLY: [i32; 2] = [2, 3];
+    pub(in crate::node) const SINGLE_NODE: [i32; 4] = [1, 2, SINGLE_POD, 7];
+    /// SINGLE_NODE_SINGLE_WRITER, for ReadWriteOncePod.
+    pub(in crate::node) const SINGLE_POD: i32 = 6;
 }
 
 pub(super) mod capability {

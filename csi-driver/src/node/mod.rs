@@ -8,14 +8,18 @@
 //! | `records` | its state, on the node's disk |
 //! | `probes` | system calls that may wait for ever |
 //! | `watch` | Events about dead and stopped mounts |
+//! | `guards` | the locks of mounts that an older driver has started |
+//! | `retirement` | evicting the mounters of earlier versions |
 
 mod authority;
 mod grpc;
+mod guards;
 mod messages;
 mod plugin;
 mod probes;
 mod records;
 mod requests;
+mod retirement;
 mod staged_mount;
 mod watch;
 
@@ -46,6 +50,9 @@ pub(crate) struct Arguments {
     /// Evict pods whose mount has died, if a controller replaces them
     #[arg(long, conflicts_with = "no_kubernetes")]
     evict: bool,
+    /// The Helm release whose retired mounters it evicts from this node
+    #[arg(long, value_name = "NAME", conflicts_with = "no_kubernetes")]
+    release: Option<String>,
     /// Only log Events, and do without the API server
     #[arg(long)]
     no_kubernetes: bool,
@@ -70,8 +77,12 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
         dir,
         access: arguments.access,
         probes: Default::default(),
+        guards: Default::default(),
         turns: Default::default(),
     });
+    if let Some((client, release)) = client.clone().zip(arguments.release) {
+        tokio::spawn(retirement::run(plugin.clone(), client, release));
+    }
     tokio::spawn(watch::Watch::new(plugin.clone(), client.filter(|_| arguments.evict))?.run());
 
     // kubelet calls the endpoint as soon as the second socket appears.

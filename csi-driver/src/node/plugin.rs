@@ -2,10 +2,11 @@
 //!
 //! Staging mounts the volume in the driver's own directory, where kubelet never looks at it. Publishing is a bind mount.
 
+use super::guards::Guards;
 use super::messages::{Publish, Stage, VolumeAt, VolumeCondition, VolumeStats, VolumeUsage, unit};
 use super::probes::{Health, Probes, REMOVED};
 use super::records::{Pod, Published, Records, Staged, missing_is_none};
-use super::requests;
+use super::requests::{self, Settings};
 use crate::access::Access;
 use crate::events::{self, Events};
 use crate::monitoring::Metrics;
@@ -34,6 +35,7 @@ pub(super) struct Plugin {
     pub(super) endpoint: PathBuf,
     pub(super) access: Access,
     pub(super) probes: Probes,
+    pub(super) guards: Guards,
     pub(super) events: Events,
     pub(super) metrics: Metrics,
     /// The mountpoints and targets that a call is changing.
@@ -57,11 +59,27 @@ pub(super) fn zabfs_at(path: &Path) -> Result<Option<Device>, Status> {
     mounts::zabfs_at(path).map_err(failed("list the mounts"))
 }
 
-/// Whether a pod may still use the volume.
-pub(super) fn is_in_use(records: &Records) -> Result<bool, Status> {
+/// The publications that a pod may still use.
+fn users(records: &Records) -> Result<Vec<Published>, Status> {
     let (all, published) = (mountinfo::all().map_err(failed("list the mounts"))?, records.published());
-    let published = published.map_err(failed("read the volume's records"))?;
-    Ok(published.iter().any(|one| all.iter().any(|mount| mount.mountpoint == one.target)))
+    let mut published = published.map_err(failed("read the volume's records"))?;
+    published.retain(|one| all.iter().any(|mount| mount.mountpoint == one.target));
+    Ok(published)
+}
+
+pub(super) fn is_in_use(records: &Records) -> Result<bool, Status> {
+    Ok(!users(records)?.is_empty())
+}
+
+/// Refuses a second target of a volume for one pod.
+fn check_single_pod(records: &Records, wanted: &Published) -> Result<(), Status> {
+    let is_rival =
+        |other: &Published| other.target != wanted.target && (wanted.is_for_one_pod || other.is_for_one_pod);
+    let Some(Published { pod, target, .. }) = users(records)?.into_iter().find(is_rival) else {
+        return Ok(());
+    };
+    let user = pod.map_or(target.display().to_string(), |pod| format!("pod {}/{}", pod.namespace, pod.name));
+    Err(Status::failed_precondition(format!("the volume is for one pod, and {} has it", escape(&user))))
 }
 
 /// After a reboot or a failed mount, kubelet can remove the staging directory without a call.
@@ -122,15 +140,15 @@ impl Plugin {
 
     pub(super) async fn publish(self: Arc<Self>, request: Publish) -> Result<(), Status> {
         let records = Records::of(&self.dir, requests::volume_id(&request.volume_id)?);
-        let target = requests::absolute("target_path", &request.target_path)?;
-        let (is_read_only, pod) = requests::publication(&request)?;
+        let mut wanted = requests::publication(&request)?;
         let settings = requests::settings(
             &request.volume_id,
             request.volume_capability.as_ref(),
             &request.volume_context,
         )?;
-        let target = resolve(&target)?
+        wanted.target = resolve(&wanted.target)?
             .ok_or_else(|| Status::failed_precondition("the parent of target_path does not exist"))?;
+        let (target, is_read_only) = (wanted.target.clone(), wanted.is_read_only);
         let _turns = (self.turn(&records.mountpoint()).await?, self.turn(&target).await?);
         let staged = records.staged().map_err(failed("read the volume's records"))?;
         let staged = staged.filter(|staged| staged.staging == Path::new(&request.staging_target_path));
@@ -144,17 +162,22 @@ impl Plugin {
                 return Err(Status::already_exists("target_path has another mount"));
             }
             if self.probes.health(&target, PROBE_TIMEOUT).await != Health::Dead {
-                return Ok(());
+                return match (&staged.directory, &staged.options) == (&settings.directory, &settings.options)
+                {
+                    true => Ok(()),
+                    false => Err(Status::already_exists(
+                        "target_path has the volume with another path or other options",
+                    )),
+                };
             }
-            self.warn_of_pod(pod.as_ref(), "VolumeMountDied", &super::watch::death_notice(&staged.directory))
-                .await;
+            let notice = super::watch::death_notice(&staged.directory);
+            self.warn_of_pod(wanted.pod.as_ref(), "VolumeMountDied", &notice).await;
         }
+        check_single_pod(&records, &wanted)?;
         // kubelet does not stage again while another pod has the volume, although its settings or its mount have changed.
         let staged = self.restage(&records, staged, settings).await?;
         let device = self.mount(&records, &staged).await?;
-        records
-            .publish(&Published { target: target.clone(), is_read_only, pod })
-            .map_err(failed("record the target"))?;
+        records.publish(&wanted).map_err(failed("record the target"))?;
         bind(&records, &staged, &target, is_read_only).map_err(failed("bind the volume"))?;
         // The mount may have ended meanwhile, and left an empty directory of the node.
         if zabfs_at(&target)? != Some(device) {
@@ -164,12 +187,12 @@ impl Plugin {
         Ok(())
     }
 
-    /// Gives the staged volume the options of a publication, unless that is another volume with the same handle.
+    /// Gives the staged volume the settings of a publication, unless that is another volume with the same handle.
     async fn restage(
         &self,
         records: &Records,
         staged: Staged,
-        (directory, options): (String, Vec<String>),
+        Settings { directory, options, is_exclusive }: Settings,
     ) -> Result<Staged, Status> {
         let handle = escape(&staged.id);
         if directory != staged.directory {
@@ -178,18 +201,20 @@ impl Plugin {
                 escape(&staged.directory)
             )));
         }
-        if options == staged.options {
+        if (&options, is_exclusive) == (&staged.options, staged.is_exclusive) {
             return Ok(staged);
         }
-        if is_in_use(records)? {
+        if options != staged.options && is_in_use(records)? {
             return Err(Status::failed_precondition(format!(
                 "the volumeHandle '{handle}' is mounted on this node with other options ('{}'); \
                  delete its other pods on this node, or give each PersistentVolume its own handle",
                 staged.options.join(",")
             )));
         }
-        self.unmount(records).await?;
-        let staged = Staged { options, ..staged };
+        if options != staged.options {
+            self.unmount(records).await?;
+        }
+        let staged = Staged { options, is_exclusive, ..staged };
         records.stage(&staged).map_err(failed("record the volume"))?;
         Ok(staged)
     }

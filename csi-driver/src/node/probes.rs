@@ -15,7 +15,7 @@ pub(super) const REMOVED: &str = "the directory that was mounted has been remove
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Health {
     Running,
-    /// It has lost deferred work, and refuses changes.
+    /// It has lost deferred work or its exclusive lock, and refuses changes.
     Stopped(String),
     /// Its process is gone.
     Dead,
@@ -23,6 +23,13 @@ pub(super) enum Health {
     Removed,
     /// It gave no answer in time, or another error.
     Unknown(String),
+}
+
+pub(super) struct Link {
+    /// The mount answers, and is attached to a leader.
+    pub(super) is_connected: bool,
+    /// For how long it has waited for data servers.
+    pub(super) stall: Duration,
 }
 
 type Outcome<T> = Result<T, Arc<io::Error>>;
@@ -91,12 +98,19 @@ impl Probes {
         }
     }
 
-    /// Whether the mount answers, and is attached to a leader.
-    pub(super) async fn is_connected(&self, mount: &Path, limit: Duration) -> bool {
+    /// How the mount reaches its cluster.
+    pub(super) async fn link(&self, mount: &Path, limit: Duration) -> Link {
         let metrics =
             self.reads.run(mount.join(".zabfs/metrics"), limit, |path| std::fs::read_to_string(path));
-        let says_so = |line: &str| line.starts_with("zabfs_mount_connected{") && line.ends_with(" 1");
-        metrics.await.is_ok_and(|text| text.lines().any(says_so))
+        let metrics = metrics.await.unwrap_or_default();
+        let value = |name: &str| {
+            let line = metrics.lines().find(|line| line.split('{').next() == Some(name))?;
+            line.rsplit(' ').next()?.parse::<u64>().ok()
+        };
+        Link {
+            is_connected: value("zabfs_mount_connected") == Some(1),
+            stall: Duration::from_secs(value("zabfs_mount_stalled_seconds").unwrap_or(0)),
+        }
     }
 
     /// Makes everything durable that was written through the mount.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR/volumes/KEY/volume.json      a staged volume
+//! DIR/volumes/KEY/mount.json       who has started its mount, and how
 //! DIR/volumes/KEY/targets/KEY      one of its publications
 //! DIR/volumes/KEY/tls/             the certificate of its mount
 //! DIR/volumes/KEY/mount/           its mountpoint
@@ -11,6 +12,7 @@
 //! Nothing here is removed recursively: a mount may be below it.
 
 use crate::access::IDENTITY_FILES;
+use crate::mounter::address::Address;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
@@ -22,6 +24,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 const VOLUME_FILE: &str = "volume.json";
+const MOUNT_FILE: &str = "mount.json";
 /// The end of a name that its key shows.
 const SHOWN_MAX: usize = 40;
 
@@ -41,6 +44,27 @@ pub(super) struct Staged {
     pub(super) options: Vec<String>,
     /// From the volume's own Secret.
     pub(super) credentials: Option<Credentials>,
+    /// Its access mode is for one node.
+    #[serde(default)]
+    pub(super) is_exclusive: bool,
+}
+
+impl Staged {
+    /// The name of its exclusive mount. Two volumes may have one directory.
+    pub(super) fn lock_name(&self) -> String {
+        key(self.id.as_bytes())
+    }
+
+    pub(super) fn is_snapshot(&self) -> bool {
+        self.directory.split('/').any(|name| name == ".snap")
+    }
+}
+
+/// A volume's latest mount. One that a driver without exclusive mounts has started has no such record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Started {
+    pub(super) mounter: Address,
+    pub(super) is_exclusive: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +79,9 @@ pub(super) struct Published {
     pub(super) target: PathBuf,
     pub(super) is_read_only: bool,
     pub(super) pod: Option<Pod>,
+    /// No other target may have the volume meanwhile.
+    #[serde(default)]
+    pub(super) is_for_one_pod: bool,
 }
 
 /// A file name for any text. It is readable for the names that the controller gives.
@@ -135,6 +162,14 @@ impl Records {
             }
         }
         write(&self.0.join(VOLUME_FILE), &serde_json::to_vec(staged)?)
+    }
+
+    pub(super) fn started(&self) -> io::Result<Option<Started>> {
+        read(&self.0.join(MOUNT_FILE))
+    }
+
+    pub(super) fn start(&self, started: &Started) -> io::Result<()> {
+        write(&self.0.join(MOUNT_FILE), &serde_json::to_vec(started)?)
     }
 
     pub(super) fn set_identity(&self, files: &BTreeMap<String, String>) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! Checks CSI's requests. Pure.
 
 use super::messages::{Publish, Stage, VolumeCapability, access_mode};
-use super::records::{Credentials, Pod, Staged};
+use super::records::{Credentials, Pod, Published, Staged};
 use crate::access::{IDENTITY_FILES, parse_servers};
 use crate::mount_options;
 use fs_client::mount_options::CacheMode;
@@ -35,8 +35,8 @@ pub(super) fn absolute(field: &str, text: &str) -> Result<PathBuf, Status> {
     }
 }
 
-/// The mount options, and whether the access mode only reads.
-fn capability(capability: Option<&VolumeCapability>) -> Result<(Vec<String>, bool), Status> {
+/// The mount options, and the access mode.
+fn capability(capability: Option<&VolumeCapability>) -> Result<(Vec<String>, i32), Status> {
     let capability = capability.ok_or_else(|| invalid("volume_capability is missing"))?;
     if capability.block.is_some() {
         return Err(Status::failed_precondition("zabfs has no block volumes; use volumeMode Filesystem"));
@@ -54,23 +54,31 @@ fn capability(capability: Option<&VolumeCapability>) -> Result<(Vec<String>, boo
             escape(&mount.fs_type)
         )));
     }
-    Ok((mount_options::check(&mount.mount_flags).map_err(invalid)?, access_mode::READER_ONLY.contains(&mode)))
+    Ok((mount_options::check(&mount.mount_flags).map_err(invalid)?, mode))
 }
 
 pub(super) fn staged(request: &Stage) -> Result<Staged, Status> {
     let id = volume_id(&request.volume_id)?;
     let staging = absolute("staging_target_path", &request.staging_target_path)?;
-    let (directory, options) = settings(id, request.volume_capability.as_ref(), &request.volume_context)?;
-    Ok(Staged { id: id.to_owned(), staging, directory, options, credentials: credentials(&request.secrets)? })
+    let Settings { directory, options, is_exclusive } =
+        settings(id, request.volume_capability.as_ref(), &request.volume_context)?;
+    let credentials = credentials(&request.secrets)?;
+    Ok(Staged { id: id.to_owned(), staging, directory, options, credentials, is_exclusive })
 }
 
-/// The volume's directory in the cluster, and its mount options.
+/// What staging and publishing both say of a volume. The fields are those of [`Staged`].
+pub(super) struct Settings {
+    pub(super) directory: String,
+    pub(super) options: Vec<String>,
+    pub(super) is_exclusive: bool,
+}
+
 pub(super) fn settings(
     id: &str,
     wanted: Option<&VolumeCapability>,
     context: &BTreeMap<String, String>,
-) -> Result<(String, Vec<String>), Status> {
-    let (flags, _) = capability(wanted)?;
+) -> Result<Settings, Status> {
+    let (flags, mode) = capability(wanted)?;
     let (mut path, mut options) = (id, Vec::new());
     for (key, value) in context {
         match key.as_str() {
@@ -93,7 +101,7 @@ pub(super) fn settings(
                 escape(path)
             ))
         })?;
-    Ok((directory, options))
+    Ok(Settings { directory, options, is_exclusive: access_mode::SINGLE_NODE.contains(&mode) })
 }
 
 fn credentials(secret: &BTreeMap<String, String>) -> Result<Option<Credentials>, Status> {
@@ -111,10 +119,11 @@ fn credentials(secret: &BTreeMap<String, String>) -> Result<Option<Credentials>,
     Ok(Some(Credentials { servers, files: IDENTITY_FILES.into_iter().map(file).collect::<Result<_, _>>()? }))
 }
 
-/// Whether the target is to be read-only, and the pod that it is for.
-pub(super) fn publication(request: &Publish) -> Result<(bool, Option<Pod>), Status> {
-    let (_, only_reads) = capability(request.volume_capability.as_ref())?;
+pub(super) fn publication(request: &Publish) -> Result<Published, Status> {
+    let target = absolute("target_path", &request.target_path)?;
+    let (_, mode) = capability(request.volume_capability.as_ref())?;
     let about = |key: &str| request.volume_context.get(&format!("csi.storage.k8s.io/pod.{key}")).cloned();
     let pod = || Some(Pod { namespace: about("namespace")?, name: about("name")?, uid: about("uid")? });
-    Ok((request.readonly || only_reads, pod()))
+    let is_read_only = request.readonly || access_mode::READER_ONLY.contains(&mode);
+    Ok(Published { target, is_read_only, pod: pod(), is_for_one_pod: mode == access_mode::SINGLE_POD })
 }

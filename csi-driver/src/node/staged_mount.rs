@@ -2,11 +2,14 @@
 
 use super::plugin::{PROBE_TIMEOUT, Plugin, failed, is_in_use, zabfs_at};
 use super::probes::{Health, REMOVED};
-use super::records::{Records, Staged};
+use super::records::{Records, Staged, Started};
 use crate::access::{Access, IDENTITY_FILES, parse_servers};
+use crate::mounter::address::Address;
 use crate::mounter::message::{self, Reply, Request};
 use crate::mounts::{self, Device};
 use anyhow::Context as _;
+use fs_client::client::Client;
+use protocol::Errno;
 use protocol::text::escape;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -36,10 +39,15 @@ impl Plugin {
             self.warn_of_node("VolumeMountFailed", &format!("{}: {why}", escape(&staged.directory))).await;
             self.unmount(records).await?;
         }
-        let arguments = arguments(&access, staged);
-        match self.ask(&Request::Mount { mountpoint: mountpoint.clone(), arguments }).await {
+        let started = self.choose_mounter(records, staged).await?;
+        let arguments = arguments(&access, staged, started.is_exclusive.then_some(&self.node));
+        match self.ask(&started.mounter, &Request::Mount { mountpoint: mountpoint.clone(), arguments }).await
+        {
             Ok(Reply::Done) => {}
-            Ok(Reply::Failed(why)) => return Err(unusable(why)),
+            Ok(Reply::Failed(why)) => {
+                let obstacle = timeout(PROBE_TIMEOUT, obstacle(&access, staged, &why)).await;
+                return Err(obstacle.ok().and_then(Result::ok).flatten().unwrap_or_else(|| unusable(why)));
+            }
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 return Err(unusable(NO_ANSWER.into()));
             }
@@ -55,6 +63,26 @@ impl Plugin {
             Health::Removed => Err(unusable(REMOVED.into())),
             Health::Stopped(why) | Health::Unknown(why) => Err(unusable(why)),
         }
+    }
+
+    /// A mount that pods use stays as it is. Any other moves to the newest mounter, and gets the volume's access mode.
+    async fn choose_mounter(&self, records: &Records, staged: &Staged) -> Result<Started, Status> {
+        let recorded = records.started().map_err(failed("read the volume's records"))?;
+        let (old, mountpoint) = (recorded.clone().unwrap_or_default(), records.mountpoint());
+        let mounter = Address::running(&self.dir).await.pop().unwrap_or_else(|| old.mounter.clone());
+        let wanted = Started { mounter, is_exclusive: staged.is_exclusive };
+        if recorded.as_ref() == Some(&wanted)
+            || (zabfs_at(&mountpoint)?.is_some()
+                && is_in_use(records)?
+                && self.probes.health(&mountpoint, PROBE_TIMEOUT).await != Health::Dead)
+        {
+            return Ok(old);
+        }
+        self.unmount(records).await?;
+        records.start(&wanted).map_err(failed("record the mount"))?;
+        // Dead targets count as users, so the watch may have started another.
+        self.guards.release(&mountpoint).await;
+        Ok(wanted)
     }
 
     /// Why the running mount must not be given to another pod.
@@ -78,7 +106,7 @@ impl Plugin {
             mounted => mounted?,
         };
         // The library cannot have a snapshot as its root, and nobody can move what is in one.
-        if staged.directory.split('/').any(|name| name == ".snap") {
+        if staged.is_snapshot() {
             return Ok(None);
         }
         let named =
@@ -88,7 +116,7 @@ impl Plugin {
     }
 
     /// The certificate is copied each time, so a corrected Secret counts.
-    fn access_of(&self, records: &Records, staged: &Staged) -> anyhow::Result<Access> {
+    pub(super) fn access_of(&self, records: &Records, staged: &Staged) -> anyhow::Result<Access> {
         let own = |name: &str| {
             let text = protocol::text::read(&self.access.identity.join(name));
             text.map(|text| (name.to_owned(), text))
@@ -106,7 +134,8 @@ impl Plugin {
     /// Ends the volume's mount, after it has committed or saved its work.
     pub(super) async fn unmount(&self, records: &Records) -> Result<(), Status> {
         let mountpoint = records.mountpoint();
-        match self.ask(&Request::Unmount { mountpoint: mountpoint.clone() }).await {
+        let started = records.started().map_err(failed("read the volume's records"))?.unwrap_or_default();
+        match self.ask(&started.mounter, &Request::Unmount { mountpoint: mountpoint.clone() }).await {
             Ok(Reply::Done) => {}
             Ok(Reply::Failed(why)) => {
                 let volume =
@@ -127,35 +156,64 @@ impl Plugin {
         }
         mounts::detach(&mountpoint)
             .and_then(|()| mounts::detach(&records.scratch()))
-            .map_err(failed("detach the dead mount"))
+            .map_err(failed("detach the dead mount"))?;
+        self.guards.release(&mountpoint).await;
+        Ok(())
     }
 
-    async fn ask(&self, request: &Request) -> io::Result<Reply> {
-        timeout(MOUNT_TIMEOUT, message::ask(&self.dir.join(message::SOCKET), request)).await?
+    async fn ask(&self, mounter: &Address, request: &Request) -> io::Result<Reply> {
+        timeout(MOUNT_TIMEOUT, message::ask(&mounter.socket(&self.dir), request)).await?
     }
 }
 
-fn arguments(access: &Access, staged: &Staged) -> Vec<String> {
+/// With a `node`, the mount is exclusive.
+fn arguments(access: &Access, staged: &Staged, node: Option<&String>) -> Vec<String> {
     let mut arguments = vec![
         format!("--metadata={}", access.servers),
         format!("--identity={}", access.identity.display()),
         format!("--subtree={}", staged.directory),
     ];
-    let options = staged.options.iter().map(String::as_str).chain([FIXED_OPTIONS]);
+    let exclusive = node.map(|node| format!("exclusive={},holder=node {node}", staged.lock_name()));
+    let options = staged.options.iter().chain(&exclusive).map(String::as_str).chain([FIXED_OPTIONS]);
     arguments.extend(options.flat_map(|option| ["-o".to_owned(), option.to_owned()]));
     arguments
 }
 
+/// What in the cluster has kept the volume from being mounted. `why` is what the mount said.
+async fn obstacle(access: &Access, staged: &Staged, why: &str) -> anyhow::Result<Option<Status>> {
+    let (directory, handle) = (escape(&staged.directory), escape(&staged.id));
+    let Some(client) = connect(access, &staged.directory).await? else {
+        // The library does not find a snapshot either, nor what is outside the certificate's subtree.
+        let is_missing = why.contains(&Errno::ENOENT.to_string());
+        return Ok(is_missing.then(|| Status::not_found(format!("cannot mount {directory}: {why}"))));
+    };
+    let holder = client.exclusive_holder(".", &staged.lock_name()).await?.filter(|_| staged.is_exclusive);
+    Ok(holder.map(|holder| {
+        let remedy = match holder.is_mount() {
+            true => format!("if that node hangs, run 'zabfs session evict {}'", holder.session()),
+            false => format!("an older driver has mounted {handle} there, which no eviction stops"),
+        };
+        Status::failed_precondition(format!(
+            "{directory} is a volume for one node, and {holder} has it. This pod starts when the pods there have ended; {remedy}"
+        ))
+    }))
+}
+
 /// The inode number of the cluster's directory at this path, if there is one.
 async fn inode_at(access: &Access, directory: &str) -> anyhow::Result<Option<u64>> {
+    let Some(client) = connect(access, directory).await? else { return Ok(None) };
+    Ok(Some(client.metadata(".").await?.ino()))
+}
+
+/// A client with this root, if that exists.
+async fn connect(access: &Access, directory: &str) -> anyhow::Result<Option<Client>> {
     let is_missing = |error: &anyhow::Error| {
         error
             .downcast_ref::<fs_client::client::Error>()
             .is_some_and(|error| error.kind() == ErrorKind::NotFound)
     };
-    let client = match access.connect(directory).await {
-        Err(error) if is_missing(&error) => return Ok(None),
-        client => client?,
-    };
-    Ok(Some(client.metadata(".").await?.ino()))
+    match access.connect(directory).await {
+        Err(error) if is_missing(&error) => Ok(None),
+        client => client.map(Some),
+    }
 }

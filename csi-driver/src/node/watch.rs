@@ -2,9 +2,10 @@
 //! No new mount heals a running pod.
 
 use super::plugin::{PROBE_TIMEOUT, Plugin, is_abandoned};
-use super::probes::{Health, REMOVED};
-use super::records::{Pod, Published, Records};
+use super::probes::{Health, Link, REMOVED};
+use super::records::{Pod, Published, Records, Staged};
 use crate::mounts::Device;
+use fs_client::exclusive::Exclusive;
 use fs_client::fuse::mountinfo::{self, MountInfo};
 use futures_util::future::{join, join_all};
 use k8s_openapi::api::core::v1 as core;
@@ -13,7 +14,7 @@ use kube::api::{Api, DeleteParams, EvictParams, Preconditions};
 use prometheus::IntGauge;
 use protocol::text::escape;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +44,11 @@ pub(super) fn death_notice(directory: &str) -> String {
         "the mount of {} has died, so calls on it give ENOTCONN; delete the pod to get a new mount",
         escape(directory)
     )
+}
+
+/// kubelet records a pod's mappings in `pods/UID/userns`, and its targets are `pods/UID/volumes/DRIVER/NAME/mount`.
+fn has_user_namespace(target: &Path) -> bool {
+    target.ancestors().nth(4).is_some_and(|pod| pod.join("userns").is_file())
 }
 
 impl Watch {
@@ -84,6 +90,9 @@ impl Watch {
                     tokio::spawn(self.plugin.clone().rebind(records.clone(), published.target));
                 }
             }
+            if is_used && records.started().is_ok_and(|started| started.is_none()) {
+                self.guard(&records, &staged);
+            }
             if !is_used && is_abandoned(&staged) {
                 tokio::spawn(self.plugin.clone().forget(records));
             }
@@ -91,11 +100,11 @@ impl Watch {
         let probes = &self.plugin.probes;
         let states = join_all(users.values().map(|users| {
             let mount = &users[0].1.target;
-            join(probes.health(mount, PROBE_TIMEOUT), probes.is_connected(mount, PROBE_TIMEOUT))
+            join(probes.health(mount, PROBE_TIMEOUT), probes.link(mount, PROBE_TIMEOUT))
         }))
         .await;
         let (mut reported, earlier_outages) = (BTreeMap::new(), std::mem::take(&mut self.outages));
-        for ((device, users), (health, is_connected)) in users.into_iter().zip(states) {
+        for ((device, users), (health, Link { is_connected, stall })) in users.into_iter().zip(states) {
             let outage =
                 (!is_connected).then(|| earlier_outages.get(&device).copied().unwrap_or_else(Instant::now));
             self.outages.extend(outage.map(|since| (device, since)));
@@ -121,6 +130,20 @@ impl Watch {
                             self.plugin.node
                         ),
                     ),
+                    Health::Running | Health::Unknown(_) if is_connected && stall >= OUTAGE_MIN => (
+                        "VolumeStalled",
+                        format!(
+                            "reads or writes on {} wait for data servers; 'zabfs status' says why",
+                            escape(&directory)
+                        ),
+                    ),
+                    Health::Running if has_user_namespace(&target) => (
+                        "UserNamespaceUnsupported",
+                        format!(
+                            "the owners of {} cannot be mapped, so a pod with 'hostUsers: false' cannot use it; remove that field",
+                            escape(&directory)
+                        ),
+                    ),
                     Health::Running | Health::Unknown(_) => continue,
                 };
                 let key = (target, reason);
@@ -138,6 +161,19 @@ impl Watch {
         self.broken.set(reported.len() as i64);
         self.reported = reported;
         Ok(())
+    }
+
+    /// Keeps other nodes from a volume that an older driver has mounted.
+    fn guard(&self, records: &Records, staged: &Staged) {
+        let (plugin, mountpoint) = (&self.plugin, records.mountpoint());
+        if plugin.guards.has(&mountpoint) || staged.is_snapshot() {
+            return;
+        }
+        let exclusive = Exclusive::new(staged.lock_name(), format!("node {}", plugin.node));
+        match plugin.access_of(records, staged) {
+            Ok(access) => plugin.guards.start(mountpoint, access, staged.directory.clone(), exclusive),
+            Err(error) => tracing::warn!("cannot guard {}: {error:#}", escape(&staged.directory)),
+        }
     }
 
     /// Only a pod with a controller, which replaces it. Disruption budgets count.
