@@ -5,15 +5,26 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
+
+import pytest
 
 ROOT, HERE = Path(__file__).resolve().parents[2], Path(os.environ["TEST_DIR"])
 LAB, NODES = HERE / "lab", ["node1", "node2", "node3"]
 IMAGE = "busybox:stable"
 TIMEOUT = 400
 T = TypeVar("T")
+# Each round writes, replaces, syncs and compares. The pod fails at the first error.
+WRITER = """
+    head -c 300000 /dev/urandom > /dev/shm/seed; cd /data; n=0
+    while :; do
+        n=$((n + 1))
+        { echo $n; cat /dev/shm/seed; } > new; mv new file-$((n % 5)); cat .zabfs/sync > /dev/null
+        { echo $n; cat /dev/shm/seed; } | cmp - file-$((n % 5))
+        echo $n; usleep 200000
+    done"""
 
 
 def lab(verb: str, *arguments: str | Path, stdin: str = "") -> str:
@@ -43,8 +54,16 @@ def helm(verb: str, *flags: str) -> None:
     lab("on", "control", "helm", verb, "zabfs", "contrib/helm/zabfs", "-n", "zabfs", "--timeout=10m", *flags)
 
 
-def zabfs(*arguments: str) -> str:
-    return kubectl("-n", "zabfs", "exec", "zabfs-server-0", "-c", "data", "--", "zabfs", *arguments)
+def delete(*arguments: str) -> None:
+    kubectl("delete", "--timeout=400s", *arguments)
+
+
+def zabfs(*arguments: str, node: str = "") -> str:
+    """Runs it in the first server's pod, or in the one on this node."""
+    server = "zabfs-server-0"
+    if node:
+        server = get(*part("server"), f"--field-selector=spec.nodeName={node}")["items"][0]["metadata"]["name"]
+    return kubectl("-n", "zabfs", "exec", server, "-c", "data", "--", "zabfs", *arguments)
 
 
 def inside(pod: str, script: str) -> str:
@@ -73,6 +92,21 @@ def part(component: str) -> list[str]:
     return ["-n", "zabfs", "pods", "-l", f"app.kubernetes.io/component={component}"]
 
 
+def uids(component: str) -> set[str]:
+    return {one["metadata"]["uid"] for one in get(*part(component))["items"]}
+
+
+def writer_goes_on() -> None:
+    """Waits for another round of the pod `writer`, which runs WRITER."""
+
+    def rounds() -> str:
+        assert get("pod", "writer")["status"]["phase"] == "Running", kubectl("logs", "--tail=5", "writer")
+        return kubectl("logs", "--tail=1", "writer")
+
+    before = rounds()
+    until(lambda: rounds() != before)
+
+
 def is_ready(pod: dict[str, Any]) -> bool:
     is_up = any(one["type"] == "Ready" and one["status"] == "True" for one in pod["status"].get("conditions", []))
     return is_up and "deletionTimestamp" not in pod["metadata"]
@@ -80,7 +114,7 @@ def is_ready(pod: dict[str, Any]) -> bool:
 
 def settle() -> None:
     """Waits until the release's pods are ready."""
-    for component, count in (("server", 3), ("node", 3), ("mounter", 3), ("controller", 2)):
+    for component, count in (("server", 3), ("node", 3), ("mounter", 3), ("controller", 2), ("updater", 1)):
         wait_for_pods(count, *part(component))
 
 
@@ -148,9 +182,22 @@ def follow(heading: str) -> None:
         shell(f"set +o pipefail; cd {LAB}/work; ln -sfn {ROOT}/contrib contrib\n{commands}")
 
 
-def load_image() -> None:
-    subprocess.run([ROOT / "scripts/image", HERE / "image.tar"], check=True, capture_output=True)
+def load_image(tag: str = "", binaries: dict[str, str] | None = None) -> None:
+    environment = os.environ | {"ZABFS_IMAGE_TAG": tag} | (binaries or {})
+    subprocess.run([ROOT / "scripts/image", HERE / "image.tar"], check=True, capture_output=True, env=environment)
     lab("load", HERE / "image.tar")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def cluster() -> Iterator[None]:
+    """With KEEP_LAB, the tests use a lab that runs, and leave it."""
+    try:
+        if not LAB.exists():
+            bring_up()
+        yield
+    finally:
+        if not os.environ.get("KEEP_LAB"):
+            lab("down")
 
 
 def bring_up() -> None:

@@ -1,4 +1,4 @@
-"""The chart on a real Kubernetes. The tests build on each other. With KEEP_LAB, they use a lab that runs, and leave it."""
+"""The chart on a real Kubernetes. The tests build on each other."""
 
 import base64
 import json
@@ -11,17 +11,18 @@ import pytest
 from lab import (
     LAB,
     NODES,
+    WRITER,
     add_disk,
     apply,
-    bring_up,
     claim,
+    cluster,
+    delete,
     events,
     follow,
     get,
     helm,
     inside,
     kubectl,
-    lab,
     manual_commands,
     part,
     persistent_volume,
@@ -30,32 +31,15 @@ from lab import (
     shell,
     start,
     storage_class,
+    uids,
     until,
     wait_for_pods,
     warnings,
+    writer_goes_on,
     zabfs,
 )
 
-# Each round writes, replaces, syncs and compares. The pod fails at the first error.
-WRITER = """
-    head -c 300000 /dev/urandom > /dev/shm/seed; cd /data; n=0
-    while :; do
-        n=$((n + 1))
-        { echo $n; cat /dev/shm/seed; } > new; mv new file-$((n % 5)); cat .zabfs/sync > /dev/null
-        { echo $n; cat /dev/shm/seed; } | cmp - file-$((n % 5))
-        echo $n; usleep 200000
-    done"""
-
-
-@pytest.fixture(scope="module", autouse=True)
-def cluster():
-    try:
-        if not LAB.exists():
-            bring_up()
-        yield
-    finally:
-        if not os.environ.get("KEEP_LAB"):
-            lab("down")
+__all__ = ["cluster"]
 
 
 def volume_of(name):
@@ -64,10 +48,6 @@ def volume_of(name):
 
 def directories(path="/volumes"):
     return {name.rstrip("/") for name in zabfs("fs", "ls", path).split()} - {".new", ".deleted"}
-
-
-def delete(*arguments):
-    kubectl("delete", "--timeout=400s", *arguments)
 
 
 def web_pods():
@@ -126,7 +106,9 @@ def test_a_full_claim_grows():
 
 def test_a_volume_from_the_trash_is_not_deleted_again():
     zabfs("config", "set", "trash", "1d")
-    start(claim("undone"), pod("undone", "undone"))
+    undone = claim("undone", storageClassName=None)
+    undone["metadata"]["annotations"] = {"volume.beta.kubernetes.io/storage-class": "zabfs"}
+    start(undone, pod("undone", "undone"))
     inside("undone", "echo precious > /data/file")
     name = volume_of("undone")
     delete("pod/undone", "pvc/undone")
@@ -155,32 +137,21 @@ def test_a_wrong_claim_gets_its_cause_and_no_volume():
 
 
 def test_a_writer_sees_no_error_during_upgrades_and_restarts():
-    def goes_on():
-        def rounds():
-            assert get("pod", "writer")["status"]["phase"] == "Running", kubectl("logs", "--tail=5", "writer")
-            return kubectl("logs", "--tail=1", "writer")
-
-        before = rounds()
-        until(lambda: rounds() != before)
-
-    def uids(component):
-        return {one["metadata"]["uid"] for one in get(*part(component))["items"]}
-
     start(claim("written"), pod("writer", "written", "node2", WRITER))
     before = {component: uids(component) for component in ("server", "node", "mounter")}
     helm("upgrade", "--wait", "--set", "servers.dataFlags={--store-memory=128},node.evictPods=true")
     settle()
     assert [bool(before[component] & uids(component)) for component in before] == [False, False, True]
-    goes_on()
+    writer_goes_on()
     for component in ("node", "server"):
         delete(*part(component))
         settle()
-        goes_on()
+        writer_goes_on()
     delete("pod/writer", "pvc/written")
 
 
 def test_an_upgrade_that_could_not_work_changes_nothing():
-    for change in ("servers.replicas=1", "servers.size=1Ti", "volumeRoot=/k", "driverName=d", "storageClass.parameters.pool=data"):
+    for change in ("servers.replicas=1", "servers.size=1Ti", "volumeRoot=/k", "driverName=d", "storageClass.parameters.pool=data", "fullnameOverride=a"):
         with pytest.raises(AssertionError, match="cannot be changed from"):
             helm("upgrade", "--reuse-values", "--set", change)
     delete("storageclass", "zabfs")
@@ -191,8 +162,7 @@ def test_a_killed_mounter_is_reported_and_replaced():
     victim = web_pods()[0]
     node = victim["spec"]["nodeName"]
     start(pod("old", "shared", node), pod("old-part", "shared", node, subPath="part"))
-    (pid,) = shell("pgrep -f '^zabfs-csi mounter'", node).split()
-    shell(f"kill -KILL {pid}", node)
+    shell("kill -KILL $(pgrep -f '^zabfs-csi mounter')", node)
     until(lambda: "ENOTCONN" in events("old", "VolumeMountDied"), 60)
     assert "not connected" in inside("old", "! cat /data/file 2>&1")
     start(pod("new", "shared", node))
@@ -234,6 +204,30 @@ def test_the_locks_of_a_cut_off_node_pass_on():
     shell("ip link set node2 up")
     settle()
     delete("pod", "first", "second")
+
+
+def test_a_volume_for_one_node_can_be_shared_on_purpose():
+    start(claim("once", accessModes=["ReadWriteOnce"]), pod("holder", "once", "node1"))
+    apply(pod("guest", "once", "node2"))
+    assert "node node1" in until(lambda: events("guest", "FailedMount"))
+    modes = {"spec": {"accessModes": ["ReadWriteOnce", "ReadWriteMany"]}}
+    kubectl("patch", "pv", volume_of("once"), "-p", json.dumps(modes))
+    until(lambda: get("pv", volume_of("once"))["spec"]["accessModes"][0] == "ReadWriteMany")
+    delete("pod", "guest")
+    start(pod("guest", "once", "node2"))
+    assert inside("holder", "echo x > /data/file") + inside("guest", "cat /data/file") == "x\n"
+    delete("pod/holder", "pod/guest", "pvc/once")
+
+
+def test_a_pod_is_told_that_data_servers_hold_it_up():
+    for node in NODES[:2]:
+        shell("kill -STOP $(pgrep -f '^zabfs data-server')", node)
+    start(pod("stalled", "shared", "node3", "dd if=/dev/urandom of=/data/stalled bs=1M count=4 conv=fsync & exec sleep 1000"))
+    until(lambda: events("stalled", "VolumeStalled"), 100)
+    for node in NODES[:2]:
+        shell("kill -CONT $(pgrep -f '^zabfs data-server')", node)
+    delete("pod", "stalled")
+    settle()
 
 
 def test_the_unsaved_work_of_a_cut_off_node_is_reported_and_rescued():
@@ -358,8 +352,8 @@ def test_retained_disks_return_only_to_their_own_servers():
     def install(order):
         shell("helm uninstall zabfs -n zabfs --wait --timeout 10m")
         delete("-n", "zabfs", "pvc", "--all")
+        until(lambda: all(get("pv", disk)["status"]["phase"] != "Bound" for disk in order))
         for number, disk in enumerate(order):
-            kubectl("wait", f"pv/{disk}", "--for=jsonpath={.status.phase}=Released", "--timeout=400s")
             owner = {"claimRef": {"name": f"state-zabfs-server-{number}", "uid": None}}
             kubectl("patch", "pv", disk, "--type=merge", "-p", json.dumps({"spec": owner}))
         helm("install")
@@ -367,6 +361,12 @@ def test_retained_disks_return_only_to_their_own_servers():
     install(disks[1:] + disks[:1])
     until(lambda: len(get(*part("server"))["items"]) == 3)
     until(lambda: "to the claim state-zabfs-server-1" in json.dumps(server(0)["status"]))
+    empty = [f"empty-{node}" for node in NODES]
+    for node in NODES:
+        add_disk(node, "empty")
+    install(empty)
+    assert "servers.allowNewCluster" in until(lambda: events("zabfs-server-0", "EmptyDisk"))
+    assert not any(shell("ls /var/lib/empty", node) for node in NODES)
     install(disks)
     settle()
     assert_files_are_whole()

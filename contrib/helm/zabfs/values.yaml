@@ -8,12 +8,16 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
+# The beginning of the objects' names; the default is the release's. It cannot be changed later.
+fullnameOverride: ""
 # The name of the CSIDriver. A second release needs another name, and another name for its StorageClass.
 driverName: csi.zabfs
 # The cluster's directory that has the volumes. With the chart's own servers, it cannot be changed later.
 volumeRoot: /volumes
 kubeletDir: /var/lib/kubelet
 clusterDomain: cluster.local
+# With File, kubelet gives every file of a volume to a pod's fsGroup. With None, it changes nothing.
+fsGroupPolicy: File
 
 # An existing cluster. Without its servers, the chart runs its own.
 cluster:
@@ -35,9 +39,18 @@ servers:
   dataFlags: []
   # An image with tar, such as busybox:stable. While it is set, the pods run no server, so that their metadata can be restored.
   rescueImage: ""
+  # Let servers on empty disks begin a cluster although PersistentVolumes of this driver exist.
+  allowNewCluster: false
+  # Of each of the two servers. They request 250m and 256Mi unless this has a request or a limit for that resource.
   resources: {}
+  priorityClassName: system-cluster-critical
+  podLabels: {}
+  podAnnotations: {}
   nodeSelector: {}
   tolerations: []
+  # Whatever this says, no two share a node.
+  affinity: {}
+  topologySpreadConstraints: []
 
 storageClass:
   create: true
@@ -49,11 +62,19 @@ storageClass:
   parameters: {}
   mountOptions: []
 
+# The controller. All but replicas and topologySpreadConstraints also applies to the updater and the setup Job.
 controller:
   replicas: 2
+  # The default requests are 50m and 64Mi.
   resources: {}
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
   nodeSelector: {}
   tolerations: []
+  # The default prefers different nodes.
+  affinity: {}
+  topologySpreadConstraints: []
 
 # The node plugin and the mounter.
 node:
@@ -63,8 +84,14 @@ node:
   rescueDir: /var/lib/zabfs-rescue
   # How long a mounter that was deleted waits for the pods that use its mounts.
   mounterGraceSeconds: 86400
-  # Of the node plugin. The mounter has no limit, because reaching it would kill every mount: use the mount option memory=.
+  # Of the node plugin. The default requests are 50m and 64Mi.
   resources: {}
+  # For all mounts of a node; an idle one takes about 7 MiB. Reaching a limit would kill them all: use the mount option memory=.
+  mounterRequests: {cpu: 100m, memory: 256Mi}
+  priorityClassName: system-node-critical
+  podLabels: {}
+  podAnnotations: {}
+  # Narrowing this deletes the mounters on the other nodes.
   nodeSelector: {}
 
 metrics:

@@ -23,8 +23,12 @@ pub(crate) const TESTS: &[Row] = &[
     ("kubernetes::servers_follow_their_name_to_a_new_address", (180, 180), |scene| at(scene, renumbered)),
 ];
 
-pub(crate) const LONG_TESTS: &[Row] =
-    &[("kubernetes::the_chart_works_on_a_real_cluster", (3600, 3600), chart)];
+pub(crate) const LONG_TESTS: &[Row] = &[
+    ("kubernetes::the_chart_renders", (60, 60), |scene| lab(scene, "test_chart.py")),
+    ("kubernetes::the_chart_works_on_a_real_cluster", (3600, 3600), |scene| lab(scene, "test_lab.py")),
+    ("kubernetes::the_chart_upgrades_under_a_writer", (3600, 3600), |scene| lab(scene, "test_upgrades.py")),
+    ("kubernetes::the_chart_keeps_a_moving_database", (3600, 3600), |scene| lab(scene, "test_database.py")),
+];
 
 const LAB_LIMIT: Duration = Duration::from_secs(3600);
 
@@ -109,13 +113,14 @@ fn renumbered(site: &Site<'_>) -> anyhow::Result<()> {
     verify(&client)
 }
 
-fn chart(scene: &Scene) -> anyhow::Result<()> {
+fn lab(scene: &Scene, file: &str) -> anyhow::Result<()> {
     let tools = programs::target_directory().join("tools");
     let path = format!("{}/kubernetes/bin:{}", tools.display(), std::env::var("PATH")?);
     let mut command = Command::new(tools.join("csi/bin/python"));
-    command.args(["-B", "-m", "pytest", "-xsv", "-p", "no:cacheprovider", "--tb=short", "test_lab.py"]);
+    command.args(["-B", "-m", "pytest", "-xsv", "-p", "no:cacheprovider", "--tb=short", file]);
     command.current_dir(programs::workspace().join("tests/kubernetes"));
     command.env("PATH", path).env("TEST_DIR", scene.dir()).env("ZABFS_CSI_BIN", driver());
+    command.env("RELEASED_DRIVER", programs::target_directory().join("compat/driver"));
     let output =
         programs::run(command.env("ZABFS_BIN", std::path::absolute(programs::zabfs_binary()?)?), LAB_LIMIT)?;
     print!("{}", output.stdout);

@@ -1,3 +1,17 @@
+{{/*
+`helm upgrade --reuse-values` takes the installed chart's defaults. So a value that an earlier chart lacks has its default here.
+*/}}
+
+{{/* The beginning of the objects' names. */}}
+{{- define "zabfs.name" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
+{{/* A value as it was typed. YAML files give every number as a float. */}}
+{{- define "zabfs.text" -}}
+{{ ternary (int64 .) . (kindIs "float64" .) }}
+{{- end }}
+
 {{/* Takes the root and a component's name. */}}
 {{- define "zabfs.selector" -}}
 app.kubernetes.io/name: zabfs
@@ -5,15 +19,43 @@ app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
+{{/* A pod's labels and annotations. Takes the root, a component's name, its values, and perhaps further annotations. */}}
+{{- define "zabfs.podMetadata" -}}
+{{- $values := index . 2 -}}
+labels: {{ merge (include "zabfs.selector" (slice . 0 2) | fromYaml) ($values.podLabels | default dict) | toJson }}
+{{- with merge (dict) (slice . 3 | first | default dict) ($values.podAnnotations | default dict) }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/*
+A container's resources. Takes the given ones, and the requests for cpu and memory that apply where those name none.
+Without a request, a container gets next to no processor time beside a busy pod.
+*/}}
+{{- define "zabfs.resources" -}}
+{{- $all := first . | default dict | deepCopy }}{{ $requests := $all.requests | default dict }}
+{{- range $name, $amount := dict "cpu" (index . 1) "memory" (index . 2) }}
+{{- if not (or (hasKey $requests $name) (hasKey ($all.limits | default dict) $name)) }}
+{{- $_ := set $requests $name $amount }}
+{{- end }}
+{{- end -}}
+resources: {{ set $all "requests" $requests | toJson }}
+{{- end }}
+
+{{/* Takes a component's values, and its default priority class. */}}
+{{- define "zabfs.priority" -}}
+priorityClassName: {{ dig "priorityClassName" (last .) (first .) | quote }}
+{{- end }}
+
 {{/* The name of an object outside namespaces. */}}
 {{- define "zabfs.globalName" -}}
-{{ .Release.Namespace }}-{{ .Release.Name }}
+{{ .Release.Namespace }}-{{ include "zabfs.name" . }}
 {{- end }}
 
 {{/* The host names of the chart's own servers, separated by commas. */}}
 {{- define "zabfs.hosts" -}}
 {{- range $index := until (int .Values.servers.replicas) -}}
-{{ if $index }},{{ end }}{{ $.Release.Name }}-server-{{ $index }}.{{ $.Release.Name }}-server.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
+{{ if $index }},{{ end }}{{ include "zabfs.name" $ }}-server-{{ $index }}.{{ include "zabfs.name" $ }}-server.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
 {{- end -}}
 {{- end }}
 
@@ -30,7 +72,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
 {{- define "zabfs.image" -}}
-image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | include "zabfs.text") | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
@@ -41,6 +83,9 @@ enableServiceLinks: false
 nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (last .).nodeSelector | toJson }}
 {{- with (last .).tolerations }}
 tolerations: {{ toJson . }}
+{{- end }}
+{{- with (last .).topologySpreadConstraints }}
+topologySpreadConstraints: {{ toJson . }}
 {{- end }}
 {{- with (first .).Values.image.pullSecrets }}
 imagePullSecrets:
@@ -94,17 +139,45 @@ livenessProbe:
 {{/* Binds a role to a component's account, and begins that role; its rules follow. Takes the root, a component, and the kind of role. */}}
 {{- define "zabfs.binding" -}}
 {{- $root := index . 0 }}{{ $component := index . 1 }}{{ $kind := index . 2 -}}
-{{- $name := printf "%s-%s" (ternary (include "zabfs.globalName" $root) $root.Release.Name (eq $kind "ClusterRole")) $component -}}
+{{- $name := printf "%s-%s" (ternary (include "zabfs.globalName" $root) (include "zabfs.name" $root) (eq $kind "ClusterRole")) $component -}}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}Binding
 metadata:
   name: {{ $name }}
+  {{- if eq $kind "Role" }}
+  namespace: {{ quote $root.Release.Namespace }}
+  {{- end }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ $name }} }
 subjects:
-  - {kind: ServiceAccount, name: {{ $root.Release.Name }}-{{ $component }}, namespace: {{ quote $root.Release.Namespace }} }
+  - {kind: ServiceAccount, name: {{ include "zabfs.name" $root }}-{{ $component }}, namespace: {{ quote $root.Release.Namespace }} }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}
 metadata:
   name: {{ $name }}
+  {{- if eq $kind "Role" }}
+  namespace: {{ quote $root.Release.Namespace }}
+  {{- end }}
+{{- end }}
+
+{{/* The files of the servers' Secret for these holders of certificates. Takes the root and the holders. */}}
+{{- define "zabfs.clusterFiles" -}}
+secretName: {{ include "zabfs.name" (first .) }}-servers
+items:
+  - {key: cluster.json, path: cluster.json}
+  {{- range $holder := last . }}
+  {{- range list "ca.pem" "cert.pem" "key.pem" }}
+  - {key: {{ $holder }}_tls_{{ . }}, path: {{ $holder }}/tls/{{ . }} }
+  {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* The placement and rights of the pods that run beside the controller. */}}
+{{- define "zabfs.helperPod" -}}
+{{ include "zabfs.placement" (list . (omit .Values.controller "topologySpreadConstraints")) }}
+{{- with .Values.controller.affinity }}
+affinity: {{ toJson . }}
+{{- end }}
+{{ include "zabfs.priority" (list .Values.controller "") }}
+securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
 {{- end }}

@@ -1,7 +1,8 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ .Release.Name }}-controller
+  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "zabfs.name" $ }}-controller
 ---
 {{ include "zabfs.binding" (list . "controller" "ClusterRole") }}
 rules:
@@ -19,9 +20,10 @@ rules:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}-controller
+  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "zabfs.name" $ }}-controller
   annotations:
-    {{- $installed := lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-controller" .Release.Name) }}
+    {{- $installed := lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-controller" (include "zabfs.name" $)) }}
     {{ include "zabfs.fixed" (list $installed (dict "driverName" .Values.driverName) "the volumes name their driver") }}
 spec:
   replicas: {{ .Values.controller.replicas }}
@@ -29,10 +31,14 @@ spec:
     matchLabels: {{- include "zabfs.selector" (list . "controller") | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "zabfs.selector" (list . "controller") | nindent 8 }}
+      {{- include "zabfs.podMetadata" (list . "controller" .Values.controller) | nindent 6 }}
     spec:
-      serviceAccountName: {{ .Release.Name }}-controller
+      serviceAccountName: {{ include "zabfs.name" $ }}-controller
       {{- include "zabfs.placement" (list . .Values.controller) | nindent 6 }}
+      {{- include "zabfs.priority" (list .Values.controller "") | nindent 6 }}
+      {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "zabfs.selector" (list . "controller") | fromYaml)) }}
+      {{- $affinity := dict "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $apart))) }}
+      affinity: {{ merge (dict) (.Values.controller.affinity | default dict) $affinity | toJson }}
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: controller
@@ -48,12 +54,12 @@ spec:
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           {{- include "zabfs.probes" . | nindent 10 }}
-          resources: {{ toJson .Values.controller.resources }}
+          {{- include "zabfs.resources" (list .Values.controller.resources "50m" "64Mi") | nindent 10 }}
           securityContext: {{- include "zabfs.unprivileged" . | nindent 12 }}
           volumeMounts:
             - {name: identity, mountPath: /etc/zabfs-csi, readOnly: true}
       volumes:
         - name: identity
           secret:
-            secretName: {{ .Values.cluster.controllerSecret | default (printf "%s-controller" .Release.Name) | quote }}
+            secretName: {{ .Values.cluster.controllerSecret | default (printf "%s-controller" (include "zabfs.name" $)) | quote }}
             defaultMode: 0440

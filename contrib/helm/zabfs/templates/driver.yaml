@@ -2,12 +2,18 @@ apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
   name: {{ quote .Values.driverName }}
+  annotations:
+    {{- $installed := lookup "storage.k8s.io/v1" "CSIDriver" "" .Values.driverName }}
+    {{- /* An earlier chart has no such annotation, and no such value. */}}
+    {{- if $installed }}
+    {{- $installed = merge $installed (dict "metadata" (dict "annotations" (dict "zabfs/fixed" (dict "fullnameOverride" "" | toJson)))) }}
+    {{- end }}
+    {{ include "zabfs.fixed" (list $installed (dict "fullnameOverride" (.Values.fullnameOverride | default "")) "the servers' claims and the mounters have these names") }}
 spec:
   attachRequired: false
   # For Events on pods.
   podInfoOnMount: true
-  # The default would skip volumes that several pods write.
-  fsGroupPolicy: File
+  fsGroupPolicy: {{ .Values.fsGroupPolicy | default "File" }}
   volumeLifecycleModes: [Persistent]
 {{- with .Values.storageClass }}
 {{- if .create }}
@@ -31,7 +37,7 @@ mountOptions: {{ toJson . }}
 {{- with .parameters }}
 parameters:
   {{- range $key, $value := . }}
-  {{ $key }}: {{ toString $value | toJson }}
+  {{ $key }}: {{ include "zabfs.text" $value | toJson }}
   {{- end }}
 {{- end }}
 {{- end }}

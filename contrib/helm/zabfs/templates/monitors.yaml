@@ -2,7 +2,8 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ .Release.Name }}
+  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "zabfs.name" $ }}
 spec:
   selector:
     matchLabels:

@@ -1,18 +1,40 @@
+{{- $name := printf "%s-mounter" (include "zabfs.name" .) }}
+{{- $digest := list .Chart.Version .Values.image .Values.node .Values.kubeletDir | toJson | sha256sum | trunc 16 }}
+{{- /* The DaemonSet deletes an outdated pod that is not ready at once, before the updater can retire it. */}}
+{{- with lookup "apps/v1" "DaemonSet" .Release.Namespace $name }}
+{{- if ne (dig "metadata" "annotations" "zabfs/values" "" .) $digest }}
+{{- range (lookup "v1" "Pod" $.Release.Namespace "").items }}
+{{- $conditions := dict }}{{ range .status.conditions }}{{ $_ := set $conditions .type .status }}{{ end }}
+{{- $isOurs := eq (dig "metadata" "generateName" "" .) (print $name "-") }}
+{{- $isLive := and (eq (get (.metadata.labels | default dict) "app.kubernetes.io/component") "mounter") (not .metadata.deletionTimestamp) }}
+{{- $hasServed := and (eq .status.phase "Running") (or (not .spec.readinessGates) (hasKey $conditions "zabfs/predecessor-retired")) }}
+{{- if and $isOurs $isLive $hasServed (ne (get $conditions "Ready") "True") }}
+{{- fail (printf "the mounter on node %s is not ready, and this upgrade would end its mounts. Wait for the node, or keep the pod with: kubectl -n %s label pod %s --overwrite app.kubernetes.io/component=retired-mounter" .spec.nodeName $.Release.Namespace .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: {{ .Release.Name }}-mounter
+  namespace: {{ quote $.Release.Namespace }}
+  name: {{ $name }}
+  annotations:
+    zabfs/values: {{ quote $digest }}
 spec:
-  # Its mounts end with it, so no upgrade replaces it.
-  updateStrategy: {type: OnDelete}
+  # Its mounts end with it. So the new pod starts beside the old one, and is ready when the updater has retired that.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 100%, maxUnavailable: 0}
   selector:
     matchLabels: {{- include "zabfs.selector" (list . "mounter") | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "zabfs.selector" (list . "mounter") | nindent 8 }}
+      {{- include "zabfs.podMetadata" (list . "mounter" .Values.node) | nindent 6 }}
     spec:
       automountServiceAccountToken: false
-      priorityClassName: system-node-critical
+      readinessGates: [{conditionType: zabfs/predecessor-retired}]
+      {{- include "zabfs.priority" (list .Values.node "system-node-critical") | nindent 6 }}
       terminationGracePeriodSeconds: {{ int .Values.node.mounterGraceSeconds }}
       # A mount reads its callers' /proc, for fencing and for the kernel's caches.
       hostPID: true
@@ -23,14 +45,17 @@ spec:
       containers:
         - name: mounter
           {{- include "zabfs.image" . | nindent 10 }}
-          command: [zabfs-csi, mounter, {{ printf "--dir=%s" (include "zabfs.driverDir" .) | quote }}]
+          command: [zabfs-csi, mounter, {{ printf "--dir=%s" (include "zabfs.driverDir" .) | quote }}, --pod-uid=$(POD_UID)]
+          env:
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
           # It has no liveness probe: a restart would kill every mount.
           readinessProbe:
             exec:
-              command: [/bin/sh, -c, 'test -S "$0"', {{ printf "%s/mounter.sock" (include "zabfs.driverDir" .) | quote }}]
+              command: [/bin/sh, -c, 'test -S "$0/m-${POD_UID%%-*}.sock"', {{ include "zabfs.driverDir" . | quote }}]
             timeoutSeconds: 5
-          resources:
-            requests: {cpu: 100m, memory: 128Mi}
+            # A busy node must not make it unready, or the next upgrade would delete it.
+            failureThreshold: 1000000
+          {{- include "zabfs.resources" (list (dict "requests" .Values.node.mounterRequests) "100m" "256Mi") | nindent 10 }}
           securityContext: {privileged: true}
           volumeMounts:
             - {name: kubelet, mountPath: {{ include "zabfs.kubeletDir" . | quote }}, mountPropagation: Bidirectional}

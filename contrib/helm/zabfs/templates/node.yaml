@@ -1,7 +1,8 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ .Release.Name }}-node
+  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "zabfs.name" $ }}-node
 ---
 {{ include "zabfs.binding" (list . "node" "ClusterRole") }}
 rules:
@@ -11,19 +12,26 @@ rules:
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
   {{- end }}
 ---
+{{ include "zabfs.binding" (list . "node" "Role") }}
+# For retired mounters. The disruption budget protects the servers from an eviction.
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
+  - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: {{ .Release.Name }}-node
+  namespace: {{ quote $.Release.Namespace }}
+  name: {{ include "zabfs.name" $ }}-node
 spec:
   selector:
     matchLabels: {{- include "zabfs.selector" (list . "node") | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "zabfs.selector" (list . "node") | nindent 8 }}
+      {{- include "zabfs.podMetadata" (list . "node" .Values.node) | nindent 6 }}
     spec:
-      serviceAccountName: {{ .Release.Name }}-node
-      priorityClassName: system-node-critical
+      serviceAccountName: {{ include "zabfs.name" $ }}-node
+      {{- include "zabfs.priority" (list .Values.node "system-node-critical") | nindent 6 }}
       {{- include "zabfs.placement" (list . .Values.node) | nindent 6 }}
       tolerations: [{operator: Exists}]
       containers:
@@ -38,6 +46,7 @@ spec:
             - {{ printf "--servers=%s" (include "zabfs.servers" .) | quote }}
             - --identity=/etc/zabfs-csi
             - --http-port=9703
+            - --release={{ .Release.Name }}
             {{- if .Values.node.evictPods }}
             - --evict
             {{- end }}
@@ -50,7 +59,7 @@ spec:
             {{- end }}
             - {name: SERVERS, value: {{ join "," $servers | quote }} }
           {{- include "zabfs.probes" . | nindent 10 }}
-          resources: {{ toJson .Values.node.resources }}
+          {{- include "zabfs.resources" (list .Values.node.resources "50m" "64Mi") | nindent 10 }}
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
           volumeMounts:
             - {name: kubelet, mountPath: {{ include "zabfs.kubeletDir" . | quote }}, mountPropagation: Bidirectional}
@@ -63,5 +72,5 @@ spec:
           hostPath: {path: {{ include "zabfs.kubeletDir" . | quote }}, type: Directory}
         - name: identity
           secret:
-            secretName: {{ .Values.cluster.nodeSecret | default (printf "%s-node" .Release.Name) | quote }}
+            secretName: {{ .Values.cluster.nodeSecret | default (printf "%s-node" (include "zabfs.name" $)) | quote }}
             defaultMode: 0400

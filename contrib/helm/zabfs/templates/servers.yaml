@@ -1,12 +1,28 @@
 {{- if not .Values.cluster.servers }}
-{{- $name := printf "%s-server" .Release.Name }}
+{{- $name := printf "%s-server" (include "zabfs.name" $) }}
 {{- $replicas := int .Values.servers.replicas }}
 {{- if and .Values.storageClass.create (eq (.Values.servers.storageClassName | default (ternary .Values.storageClass.name "" .Values.storageClass.isDefault)) .Values.storageClass.name) }}
 {{- fail "the servers cannot keep their data on their own volumes: set servers.storageClassName to another class" }}
 {{- end }}
 apiVersion: v1
+kind: ServiceAccount
+metadata:
+  namespace: {{ quote $.Release.Namespace }}
+  name: {{ $name }}
+---
+{{ include "zabfs.binding" (list . "server" "ClusterRole") }}
+rules:
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
+---
+{{ include "zabfs.binding" (list . "server" "Role") }}
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
+  - {apiGroups: [""], resources: [events], verbs: [get, create, update]}
+---
+apiVersion: v1
 kind: Service
 metadata:
+  namespace: {{ quote $.Release.Namespace }}
   name: {{ $name }}
 spec:
   clusterIP: None
@@ -20,6 +36,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
+  namespace: {{ quote $.Release.Namespace }}
   name: {{ $name }}
 spec:
   maxUnavailable: 1
@@ -29,6 +46,7 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
+  namespace: {{ quote $.Release.Namespace }}
   name: {{ $name }}
   annotations:
     {{- $fixed := dict "servers.replicas" $replicas "servers.size" .Values.servers.size "servers.storageClassName" .Values.servers.storageClassName "volumeRoot" .Values.volumeRoot "clusterDomain" .Values.clusterDomain }}
@@ -37,24 +55,47 @@ spec:
   serviceName: {{ $name }}
   replicas: {{ $replicas }}
   podManagementPolicy: Parallel
+  # The updater replaces them. A rolling update would stop a server although another is down.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {{- include "zabfs.selector" (list . "server") | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "zabfs.selector" (list . "server") | nindent 8 }}
+      {{- include "zabfs.podMetadata" (list . "server" .Values.servers) | nindent 6 }}
     spec:
+      serviceAccountName: {{ $name }}
       automountServiceAccountToken: false
       # Mounts commit their last writes before these stop.
-      priorityClassName: system-cluster-critical
+      {{- include "zabfs.priority" (list .Values.servers "system-cluster-critical") | nindent 6 }}
       terminationGracePeriodSeconds: 90
       {{- include "zabfs.placement" (list . .Values.servers) | nindent 6 }}
       securityContext: {seccompProfile: {type: RuntimeDefault}}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "zabfs.selector" (list . "server") | nindent 18 }}
+      {{- $affinity := .Values.servers.affinity | default dict | deepCopy }}{{ $anti := $affinity.podAntiAffinity | default dict }}
+      {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "zabfs.selector" (list . "server") | fromYaml)) }}
+      {{- $_ := append ($anti.requiredDuringSchedulingIgnoredDuringExecution | default list) $apart | set $anti "requiredDuringSchedulingIgnoredDuringExecution" }}
+      affinity: {{ set $affinity "podAntiAffinity" $anti | toJson }}
+      {{- if not .Values.servers.rescueImage }}
+      initContainers:
+        - name: check-disk
+          {{- include "zabfs.image" . | nindent 10 }}
+          command:
+            - zabfs-csi
+            - check-disk
+            - --driver={{ .Values.driverName }}
+            - --release={{ .Release.Name }}
+            - --dir=/var/lib/zabfs
+            {{- if .Values.servers.allowNewCluster }}
+            - --allow-new-cluster
+            {{- end }}
+          env:
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
+          {{- include "zabfs.resources" (list .Values.servers.resources "250m" "256Mi") | nindent 10 }}
+          securityContext: {{- include "zabfs.unprivileged" . | nindent 12 }}
+          volumeMounts:
+            - {name: state, mountPath: /var/lib/zabfs}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+      {{- end }}
       containers:
         {{- if .Values.servers.rescueImage }}
         # No server runs. One container has zabfs, and the other has tar.
@@ -67,6 +108,7 @@ spec:
           {{- end }}
           command: [/bin/sh, -c, 'trap exit TERM; while read -r _; do :; done']
           stdin: true
+          {{- include "zabfs.resources" (list dict "100m" "128Mi") | nindent 10 }}
           {{- include "zabfs.serverAccess" $ | nindent 10 }}
         {{- end }}
         {{- else }}
@@ -79,13 +121,6 @@ spec:
             - -c
             - |
               id=$$((INDEX + 1))
-              # On each other's disks, the servers would begin an empty cluster.
-              for dir in /var/lib/zabfs/metadata-* /var/lib/zabfs/data-*; do
-                other=${dir#/var/lib/zabfs/*-}
-                case $other in "$id" | *[!0-9]*) continue ;; esac
-                echo "zabfs: this disk has $dir; bind its PersistentVolume to the claim state-{{ $name }}-$$((other - 1))" >&2
-                exit 1
-              done
               case $POD_IP in *:*) POD_IP="[$POD_IP]" any="[::]" ;; *) any=0.0.0.0 ;; esac
               {{- if eq $role "data" }}
               set -- --listen "$POD_IP:7201" --host "$NODE_NAME" "$@"
@@ -100,6 +135,8 @@ spec:
             - {name: INDEX, valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            # For advice that works here.
+            - {name: ZABFS_SERVER_POD, value: "1"}
           ports:
             - {name: {{ $role }}, containerPort: {{ ternary 7201 7101 (eq $role "data") }}, protocol: UDP}
             - {name: {{ substr 0 4 $role }}-metrics, containerPort: {{ $port }} }
@@ -122,28 +159,28 @@ spec:
             timeoutSeconds: 30
             failureThreshold: 1
           {{- end }}
-          resources: {{ toJson $.Values.servers.resources }}
+          {{- include "zabfs.resources" (list $.Values.servers.resources "250m" "256Mi") | nindent 10 }}
           {{- include "zabfs.serverAccess" $ | nindent 10 }}
         {{- end }}
         {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
+        # Only the check of the disk has it.
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
         - name: cluster
           secret:
-            secretName: {{ .Release.Name }}-servers
             defaultMode: 0400
-            items:
-              - {key: cluster.json, path: cluster.json}
-              {{- $holders := list "admin" }}
-              {{- range untilStep 1 (add1 $replicas | int) 1 }}
-              {{- $holders = concat $holders (list (printf "metadata-%d" .) (printf "data-%d" .)) }}
-              {{- end }}
-              {{- range $holder := $holders }}
-              {{- range list "ca.pem" "cert.pem" "key.pem" }}
-              - {key: {{ $holder }}_tls_{{ . }}, path: {{ $holder }}/tls/{{ . }} }
-              {{- end }}
-              {{- end }}
+            {{- $holders := list "admin" }}
+            {{- range untilStep 1 (add1 $replicas | int) 1 }}
+            {{- $holders = concat $holders (list (printf "metadata-%d" .) (printf "data-%d" .)) }}
+            {{- end }}
+            {{- include "zabfs.clusterFiles" (list . $holders) | nindent 12 }}
   # Kubernetes keeps these claims when the release is uninstalled.
   volumeClaimTemplates:
     - metadata:
