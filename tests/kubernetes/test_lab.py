@@ -354,7 +354,7 @@ def test_retained_disks_return_only_to_their_own_servers():
         delete("-n", "zabfs", "pvc", "--all")
         until(lambda: all(get("pv", disk)["status"]["phase"] != "Bound" for disk in order))
         for number, disk in enumerate(order):
-            owner = {"claimRef": {"name": f"state-zabfs-server-{number}", "uid": None}}
+            owner = {"claimRef": {"namespace": "zabfs", "name": f"state-zabfs-server-{number}", "uid": None}}
             kubectl("patch", "pv", disk, "--type=merge", "-p", json.dumps({"spec": owner}))
         helm("install")
 

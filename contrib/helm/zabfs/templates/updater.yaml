@@ -48,7 +48,7 @@ spec:
             {{- end }}
           readinessProbe:
             exec:
-              command: [/bin/sh, -c, test -e /tmp/ready]
+              command: [/bin/sh, -c, 'test -e /tmp/ready || ! echo "not every server is up to date and ready"']
             periodSeconds: 2
             timeoutSeconds: 5
           {{- include "zabfs.resources" (list .Values.controller.resources "50m" "64Mi") | nindent 10 }}
