@@ -84,6 +84,13 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     }
 }
 
+/// Leaves the replacing of a StatefulSet's pods to the updater.
+pub(crate) async fn hand_over(servers: &str) -> anyhow::Result<()> {
+    let api = Api::<StatefulSet>::default_namespaced(crate::kubernetes().await?);
+    let patch = json!({"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}}});
+    Ok(api.patch(servers, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)?)
+}
+
 /// Runs one round, and returns whether nothing was left to do.
 async fn settle(what: &str, round: impl Future<Output = anyhow::Result<bool>>) -> bool {
     let result =
