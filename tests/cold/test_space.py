@@ -66,6 +66,7 @@ def test_changes_that_do_not_fit_are_refused():
         zabfs("data", "class", str(server), "hdd")
     configure("cold_class=hdd")
     assert "would hold only about" in failure("data", "class", "4", "ssd")
+    assert "would hold only about" in failure("pool", "set", "data", "erasure=off", "failure_domain=server", "size=5")
 
 
 def test_a_restore_counts_coded_bytes_that_it_overwrites():

@@ -80,7 +80,9 @@ impl PoolSpace {
         let (has, text) = (size_text(self.usage.bytes), size_text(most));
         let code = policy.as_ref().and_then(|policy| policy.code(pool.size));
         // Stripes turn back into replicas only while there is room, so switching them off is always safe.
-        let is_switched_off = code.is_none() && !self.usage.fragments.is_empty();
+        let keeps_replicas =
+            self.before.as_ref().is_some_and(|(old, _)| (old.size, old.rule) == (pool.size, pool.rule));
+        let is_switched_off = code.is_none() && !self.usage.fragments.is_empty() && keeps_replicas;
         if most >= self.usage.bytes {
             return Ok(Some(format!("the pool will hold about {text}, and has {has}")));
         } else if is_switched_off

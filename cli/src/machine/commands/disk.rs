@@ -149,7 +149,11 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
             anyhow!("{why}. Without --dry-run the new disk would be added, and the old one kept")
         })?;
     }
-    if dry.ends(format_args!("{} would replace data server {}", escape_path(&new), old.id)) {
+    if dry.ends(format_args!(
+        "{} would replace data server {}, if it turns out to have the room",
+        escape_path(&new),
+        old.id
+    )) {
         return Ok(());
     }
     confirm_disk(&new)?;
@@ -167,7 +171,7 @@ fn replace(machine: &mut Machine, old: &str, new: Option<PathBuf>, dry: DryRun) 
     new.listen = new.listen.min(old.listen);
     runtime::block_on_local(remove(machine, &old, Some(&new), dry))
         .map_err(|error| error.downcast().map_or_else(|other| other, |Refused(why)| anyhow!(why)))
-        .with_context(|| format!("data server {id} is added, and the removal of {} has failed", old.id))?;
+        .with_context(|| format!("data server {id} is added ('zabfs disk remove {id}' undoes that), and the removal of {} has failed", old.id))?;
     wait_for_disk(machine, new)?;
     println!(
         "Data server {id} has replaced {}. 'zabfs recovery wait' waits until all replicas are back.",
