@@ -99,6 +99,16 @@ def test_a_restore_undoes_a_punch_that_ran_out_of_space():
     verify()
 
 
+def test_a_copy_onto_a_file_waits_for_the_space_of_its_old_contents():
+    limit(18, 20)
+    configure("erasure=4+2 cold_after=0")
+    store("file", 32)
+    at_rest(32 * MIB)
+    write_until_full("filler")
+    shell("head -c 3M /dev/urandom > local/file; cp local/file a/file; sync a/file", HERE)
+    verify()
+
+
 def test_a_store_that_was_given_up_is_taken_back_by_hand():
     for server in range(1, 7):
         zabfs("data", "class", str(server), "ssd" if server < 4 else "hdd")

@@ -22,6 +22,8 @@ const RETRY_MAX: Duration = Duration::from_millis(200);
 const LOG_EVERY: Duration = Duration::from_secs(10);
 /// From then on its bytes are sent so often, or when the map changes.
 const RETRY_BYTES: Duration = Duration::from_secs(2);
+/// Data servers get so long to free the space of a file that was emptied.
+const FREEING_TIME: Duration = Duration::from_secs(10);
 
 /// Who must execute an operation.
 pub(super) enum Target {
@@ -119,6 +121,9 @@ impl DataClient {
             retry.get_or_insert_with(|| self.meta.data_progress.note_retry());
             let (pause, why) = match verdict {
                 Verdict::Done(_) => continue,
+                Verdict::Failed(DataFailure::Full) if self.awaits_freed_space(request) => {
+                    (RETRY_MAX, "the space of the file's old contents is not free yet".to_owned())
+                }
                 Verdict::Failed(failure) => return Err(failure),
                 Verdict::Fenced => {
                     self.meta.lose_session("a data server says that it was fenced");
@@ -132,6 +137,12 @@ impl DataClient {
             // A changed map is worth a try at once.
             let _ = timeout(pause, changes.changed()).await;
         }
+    }
+
+    /// Whether this may be `cp` onto a file that had chunks. Failing at once would leave that empty, although the new contents fit.
+    fn awaits_freed_space(&self, request: &DataRequest) -> bool {
+        matches!(request, DataRequest::Write { context, .. } if context.truncations.iter().any(|cut| cut.size == 0))
+            && self.emptied_at.get().is_some_and(|at| at.elapsed() < FREEING_TIME)
     }
 
     /// One try. Given up when a new map names another primary. `Err` says why there is no answer.

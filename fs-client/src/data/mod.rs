@@ -80,6 +80,8 @@ pub struct DataClient {
     noted: Cell<u64>,
     /// How often data servers said that writes were lost.
     losses: Cell<u64>,
+    /// When this client last emptied a file.
+    pub(crate) emptied_at: Cell<Option<Instant>>,
     /// How far the groups' orders go, as members that are not primary have to know before they answer.
     ends: RefCell<GroupEnds>,
     policy: RefCell<ReadPolicy>,
@@ -170,6 +172,7 @@ impl DataClient {
             unsynced: RefCell::default(),
             noted: Cell::default(),
             losses: Cell::default(),
+            emptied_at: Cell::default(),
             ends: RefCell::default(),
             policy: RefCell::default(),
             read_counts: Cell::default(),

@@ -30,6 +30,7 @@ pub(crate) const TESTS: &[Row] = &[
 pub(crate) const LONG_TESTS: &[Row] = &[
     ("cold::one_writer_fills_a_coded_pool", (300, 300), |scene| space(scene, 3, "one_writer")),
     ("cold::a_restore_counts_coded_bytes", (300, 300), |scene| space(scene, 3, "a_restore_counts")),
+    ("cold::cp_replaces_a_file_on_a_full_pool", (300, 300), |scene| space(scene, 3, "a_copy_onto")),
     ("cold::a_restore_undoes_a_failed_punch", (300, 300), |scene| space(scene, 3, "a_restore_undoes")),
     ("cold::a_full_pool_converts_and_deletes", (300, 300), |scene| {
         let mut options = layout(3, 2);

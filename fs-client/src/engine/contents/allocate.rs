@@ -74,6 +74,9 @@ impl Contents {
         if is_abandoned() {
             return Err(Errno::EINTR);
         }
+        if wanted.size == Some(0) {
+            self.data.emptied_at.set(Some(tokio::time::Instant::now()));
+        }
         let op = WriteOp::Setattr { inode, change: wanted };
         let answer =
             self.meta.write_unless(Some(change.generation), change.request(op, None), is_abandoned).await;
