@@ -62,4 +62,5 @@ def test_values_add_to_what_the_servers_need():
     assert [term["topologyKey"] for term in terms] == [zone["topologyKey"], "kubernetes.io/hostname"]
     assert [pod["metadata"]["labels"][key] for key in ("team", "app.kubernetes.io/component")] == ["a", "server"]
     assert (pod["metadata"]["annotations"], pod["spec"]["priorityClassName"]) == ({"note": "b"}, "")
+    assert pod["spec"]["serviceAccount"] == pod["spec"]["serviceAccountName"], "a rollback would leave it behind"
     assert objects["CSIDriver/csi.zabfs"]["spec"]["fsGroupPolicy"] == "None"

@@ -366,6 +366,7 @@ def test_the_mounter_outlasts_its_users(node):
     node.mounter.terminate()
     wait_until(lambda: len(children(node.mounter)) == 1)
     assert "terminating" in refusal(node.publish, used, "late")[1]
+    wait_until(lambda: "MounterTerminating" in node.log.read_text())
     (pod / "file").write_text("last")
     node.unpublish(used, "pod")
     assert node.mounter.wait(TIMEOUT) == 0 and (A / used[1:] / "file").read_text() == "last"

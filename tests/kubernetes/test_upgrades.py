@@ -126,5 +126,8 @@ def test_rendered_manifests_install_and_upgrade():
         apply_rendered(f"{GRACE},image.tag=second,servers.replicas=1")
     assert get("-n", "zabfs", "statefulset", "zabfs-server")["spec"]["replicas"] == 3
     writer_goes_on()
+    with pytest.raises(AssertionError, match="disruption budget"):
+        kubectl("drain", "node1", "--pod-selector=app.kubernetes.io/component=retired-mounter", "--grace-period=1", "--timeout=8s")
+    writer_goes_on()
     kubectl("drain", "node1", "--force", "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=400s")
     assert not retired()

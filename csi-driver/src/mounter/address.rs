@@ -35,6 +35,11 @@ impl Address {
         dir.join(format!("{}.lock", self.0))
     }
 
+    /// A file that exists while the mounter terminates.
+    pub(crate) fn ending_mark(&self, dir: &Path) -> PathBuf {
+        dir.join(format!("{}.ending", self.0))
+    }
+
     /// The mounters that run, the newest last.
     pub(crate) async fn running(dir: &Path) -> Vec<Self> {
         let named = std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| {

@@ -53,9 +53,11 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     ensure!(!arguments.rescue_dir.contains(','), "--rescue-dir cannot have a comma");
     std::fs::create_dir_all(&arguments.dir).context("cannot make the driver's directory")?;
     let address = arguments.pod_uid.as_deref().map(Address::of_pod).unwrap_or_default();
-    let files = [address.socket(&arguments.dir), address.lock(&arguments.dir)];
-    let _lock = socket::lock(&files[1])?;
-    let listener = socket::listen(&files[0])?;
+    let dir = &arguments.dir;
+    let (socket, lock, mark) = (address.socket(dir), address.lock(dir), address.ending_mark(dir));
+    let _lock = socket::lock(&lock)?;
+    _ = std::fs::remove_file(&mark);
+    let listener = socket::listen(&socket)?;
     let mounter =
         Arc::new(Mounter { arguments, processes: Mutex::default(), is_ending: AtomicBool::new(false) });
     let serving = mounter.clone();
@@ -65,9 +67,11 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
         }
     });
     termination.await;
+    _ = std::fs::write(&mark, "");
     mounter.drain().await;
+    _ = std::fs::remove_file(mark);
     if address != Address::default() {
-        files.iter().for_each(|file| _ = std::fs::remove_file(file));
+        [socket, lock].iter().for_each(|file| _ = std::fs::remove_file(file));
     }
     Ok(())
 }

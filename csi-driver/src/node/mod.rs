@@ -9,7 +9,7 @@
 //! | `probes` | system calls that may wait for ever |
 //! | `watch` | Events about dead and stopped mounts |
 //! | `guards` | the locks of mounts that an older driver has started |
-//! | `retirement` | evicting the mounters of earlier versions |
+//! | `retirement` | deleting the mounters of earlier versions |
 
 mod authority;
 mod grpc;
@@ -50,7 +50,7 @@ pub(crate) struct Arguments {
     /// Evict pods whose mount has died, if a controller replaces them
     #[arg(long, conflicts_with = "no_kubernetes")]
     evict: bool,
-    /// The Helm release whose retired mounters it evicts from this node
+    /// The Helm release whose retired mounters it deletes from this node
     #[arg(long, value_name = "NAME", conflicts_with = "no_kubernetes")]
     release: Option<String>,
     /// Only log Events, and do without the API server

@@ -1,4 +1,4 @@
-//! Evicts this node's retired mounters when they have no volume left. The [updater](crate::updater) retires them.
+//! Deletes this node's retired mounters when they have no volume left. The [updater](crate::updater) retires them.
 
 use super::plugin::Plugin;
 use super::records::Records;
@@ -6,7 +6,7 @@ use crate::mounter::address::Address;
 use crate::updater::{COMPONENT, RETIRED_MOUNTER, selector};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
-use kube::api::{Api, EvictParams, ListParams};
+use kube::api::{Api, DeleteParams, ListParams};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +19,13 @@ pub(super) async fn run(plugin: Arc<Plugin>, client: kube::Client, release: Stri
     let api = Api::default_namespaced(client);
     loop {
         sleep(INTERVAL).await;
-        if let Ok(Err(error)) = timeout(API_TIMEOUT, evict_idle(&plugin, &api, &release)).await {
-            tracing::warn!("cannot evict the retired mounters: {error:#}");
+        if let Ok(Err(error)) = timeout(API_TIMEOUT, delete_idle(&plugin, &api, &release)).await {
+            tracing::warn!("cannot delete the retired mounters: {error:#}");
         }
     }
 }
 
-async fn evict_idle(plugin: &Plugin, api: &Api<Pod>, release: &str) -> anyhow::Result<()> {
+async fn delete_idle(plugin: &Plugin, api: &Api<Pod>, release: &str) -> anyhow::Result<()> {
     let running = Address::running(&plugin.dir).await;
     // No volume moves to any but the newest, so an idle one stays idle.
     let mut idle = BTreeSet::from_iter(running.iter().rev().skip(1));
@@ -42,8 +42,8 @@ async fn evict_idle(plugin: &Plugin, api: &Api<Pod>, release: &str) -> anyhow::R
         .fields(&format!("spec.nodeName={}", plugin.node));
     for pod in api.list(&retired).await? {
         if pod.metadata.deletion_timestamp.is_none() && idle.contains(&address_of(&pod)) {
-            api.evict(&pod.name_any(), &EvictParams::default()).await?;
-            tracing::info!("evicted the mounter {}, which has no volume left", pod.name_any());
+            api.delete(&pod.name_any(), &DeleteParams::default()).await?;
+            tracing::info!("deleted the mounter {}, which has no volume left", pod.name_any());
         }
     }
     Ok(())

@@ -74,14 +74,18 @@ impl Watch {
         let (mounts, volumes) = (mountinfo::all()?, Records::all(&self.plugin.dir)?);
         self.staged.set(volumes.len() as i64);
         let mut users = BTreeMap::<Device, Vec<(String, Published)>>::new();
+        let mut doomed = BTreeSet::new();
         let were_bound = std::mem::take(&mut self.bound);
         for records in volumes {
             let Ok(Some(staged)) = records.staged() else { continue };
             let mut is_used = false;
+            let mounter = records.started().ok().flatten().unwrap_or_default().mounter;
+            let is_doomed = mounter.ending_mark(&self.plugin.dir).exists();
             for published in records.published().unwrap_or_default() {
                 let top = mounts.iter().rfind(|mount| mount.mountpoint == published.target);
                 if let Some(MountInfo { major, minor, .. }) = top {
                     self.bound.insert(published.target.clone());
+                    doomed.extend(is_doomed.then_some((*major, *minor)));
                     users.entry((*major, *minor)).or_default().push((staged.directory.clone(), published));
                     is_used = true;
                 } else if published.target.parent().is_some_and(|parent| !parent.exists()) {
@@ -134,6 +138,13 @@ impl Watch {
                         "VolumeStalled",
                         format!(
                             "reads or writes on {} wait for data servers; 'zabfs status' says why",
+                            escape(&directory)
+                        ),
+                    ),
+                    Health::Running if doomed.contains(&device) => (
+                        "MounterTerminating",
+                        format!(
+                            "the mounter of {} was deleted, and this mount ends with its grace period; delete the pod to get a new mount",
                             escape(&directory)
                         ),
                     ),

@@ -2,7 +2,7 @@
 //!
 //! A StatefulSet stops a server although another is down, so the servers' has `OnDelete`. A DaemonSet deletes the old
 //! mounter when the new one is ready, so that waits behind a readiness gate until the old one is *retired*: it no longer
-//! belongs to the DaemonSet, and runs until the node plugin evicts it.
+//! belongs to the DaemonSet, and runs until the node plugin deletes it.
 
 mod plan;
 #[cfg(test)]

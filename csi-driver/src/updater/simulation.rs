@@ -31,7 +31,7 @@ fn no_running_server_is_stopped_while_another_is_down() {
                         [(Share::Some, Share::Some), (Share::None, Share::All)][below(rng, 2)];
                     Some(Server { running, stopped, ..old })
                 }
-                Some(old) => Some(Server { is_outdated: old.is_outdated, ..up }),
+                Some(old) => Some(Server { running: Share::All, stopped: Share::None, ..old }),
             };
             let runs = |server: &Option<Server>| {
                 server.is_some_and(|one| one.running == Share::All && !one.is_deleting)

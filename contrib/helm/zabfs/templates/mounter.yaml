@@ -65,3 +65,14 @@ spec:
           hostPath: {path: {{ include "zabfs.kubeletDir" . | quote }}, type: Directory}
         - name: rescue
           hostPath: {path: {{ quote .Values.node.rescueDir }}, type: DirectoryOrCreate}
+---
+# A drain waits until the node plugin has deleted them, which it does after their last volume.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  namespace: {{ quote $.Release.Namespace }}
+  name: {{ $name }}-retired
+spec:
+  maxUnavailable: 0
+  selector:
+    matchLabels: {{- include "zabfs.selector" (list . "retired-mounter") | nindent 6 }}

@@ -13,10 +13,9 @@ rules:
   {{- end }}
 ---
 {{ include "zabfs.binding" (list . "node" "Role") }}
-# For retired mounters. The disruption budget protects the servers from an eviction.
+# For retired mounters.
 rules:
-  - {apiGroups: [""], resources: [pods], verbs: [list]}
-  - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
 ---
 apiVersion: apps/v1
 kind: DaemonSet

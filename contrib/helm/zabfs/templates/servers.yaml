@@ -64,6 +64,8 @@ spec:
       {{- include "zabfs.podMetadata" (list . "server" .Values.servers) | nindent 6 }}
     spec:
       serviceAccountName: {{ $name }}
+      # The API server copies the field above into this one, and back. A rollback removes it only if it is stated here.
+      serviceAccount: {{ $name }}
       automountServiceAccountToken: false
       # Mounts commit their last writes before these stop.
       {{- include "zabfs.priority" (list .Values.servers "system-cluster-critical") | nindent 6 }}

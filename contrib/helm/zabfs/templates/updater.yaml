@@ -51,6 +51,7 @@ spec:
               command: [/bin/sh, -c, 'test -e /tmp/ready || ! echo "not every server is up to date and ready"']
             periodSeconds: 2
             timeoutSeconds: 5
+            failureThreshold: 1
           {{- include "zabfs.resources" (list .Values.controller.resources "50m" "64Mi") | nindent 10 }}
           securityContext: {{- include "zabfs.unprivileged" . | nindent 12 }}
           volumeMounts:
