@@ -107,6 +107,9 @@ def test_a_copy_onto_a_file_waits_for_the_space_of_its_old_contents():
     write_until_full("filler")
     shell("head -c 3M /dev/urandom > local/file; cp local/file a/file; sync a/file", HERE)
     verify()
+    emptying = "until [ -e refused ]; do : > a/status; sleep 0.5; done &"
+    filling = "timeout 120 dd if=/dev/urandom of=a/file bs=1M 2> error"
+    shell(f"{emptying} {filling} || true; touch refused; wait; grep 'No space' error", HERE)
 
 
 def test_a_store_that_was_given_up_is_taken_back_by_hand():

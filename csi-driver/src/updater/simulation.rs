@@ -47,7 +47,7 @@ fn no_running_server_is_stopped_while_another_is_down() {
                 _ => continue,
             };
             let others_down = down - usize::from(!runs(&servers[victim]));
-            let server = servers[victim].as_mut().unwrap();
+            let server = servers[victim].as_mut().expect("only a pod that exists is replaced");
             assert!(server.is_outdated && (others_down == 0 || server.running == Share::None), "seed {seed}");
             server.is_deleting = true;
         }

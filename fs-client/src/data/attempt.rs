@@ -84,6 +84,8 @@ impl DataClient {
         let is_change = matches!(request, DataRequest::Write { .. } | DataRequest::Zero { .. });
         let is_write = is_change || matches!(request, DataRequest::Sync { .. });
         let (mut wait, mut retry) = (None::<crate::meta::DataWait<'_>>, None);
+        // Read once, or a program that keeps emptying another file would prolong the wait for ever.
+        let emptied_at = self.emptied_at.get();
         loop {
             changes.mark_unchanged();
             // A fence that the next session is told of is not for what the last one sent.
@@ -121,7 +123,7 @@ impl DataClient {
             retry.get_or_insert_with(|| self.meta.data_progress.note_retry());
             let (pause, why) = match verdict {
                 Verdict::Done(_) => continue,
-                Verdict::Failed(DataFailure::Full) if self.awaits_freed_space(request) => {
+                Verdict::Failed(DataFailure::Full) if Self::awaits_freed_space(request, emptied_at) => {
                     (RETRY_MAX, "the space of the file's old contents is not free yet".to_owned())
                 }
                 Verdict::Failed(failure) => return Err(failure),
@@ -140,9 +142,9 @@ impl DataClient {
     }
 
     /// Whether this may be `cp` onto a file that had chunks. Failing at once would leave that empty, although the new contents fit.
-    fn awaits_freed_space(&self, request: &DataRequest) -> bool {
+    fn awaits_freed_space(request: &DataRequest, emptied_at: Option<Instant>) -> bool {
         matches!(request, DataRequest::Write { context, .. } if context.truncations.iter().any(|cut| cut.size == 0))
-            && self.emptied_at.get().is_some_and(|at| at.elapsed() < FREEING_TIME)
+            && emptied_at.is_some_and(|at| at.elapsed() < FREEING_TIME)
     }
 
     /// One try. Given up when a new map names another primary. `Err` says why there is no answer.
