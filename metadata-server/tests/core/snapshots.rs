@@ -4,7 +4,9 @@ use super::scope::{node, remove};
 use super::totals::{ROOT, Volume, link, resize, rmdir};
 use super::*;
 use protocol::call::{Reply, Request};
+use protocol::lease::{LeaseChange, WriteMode};
 use protocol::meta::{RenameMode, XattrMode};
+use protocol::snapshot::restore::{Cursor, Finding, Job, Op, Outcome, Pass};
 use protocol::snapshot::{self, Request as Ask};
 use protocol::{Attr, Layout};
 use rand_chacha::ChaCha8Rng;
@@ -185,5 +187,57 @@ fn snapshots_equal_copies_and_leave_nothing_behind() {
         assert!((key::SNAPSHOT..=key::CHANGED).all(|table| volume.rig.rows(table) == 0), "seed {seed}");
         assert_eq!(volume.rig.rows(key::INODE), volume.tree(None, ROOT).len(), "seed {seed}");
         volume.assert_clean();
+    }
+}
+
+#[test]
+fn a_restore_fills_a_file_again_after_a_write_that_was_not_committed() {
+    for was_filled in [false, true] {
+        let mut volume = Volume::new();
+        let top = volume.mkdir(ROOT, "top");
+        let (file, writer) = (volume.file(top, "a", 0), volume.admin);
+        let Ok(MetaReply::Held { view, .. }) = volume.rig.write(writer, 0, WriteOp::Hold(file)) else {
+            panic!("no hold")
+        };
+        let (truncate_seq, end) = (view.truncate_seq(), 1 << 20);
+        volume
+            .run(WriteOp::CommitWrite {
+                inode: file,
+                truncate_seq,
+                end,
+                allocated: 0,
+                kill_privileges: false,
+            })
+            .expect("it is held");
+        volume.run(WriteOp::ReleaseHold { inode: file, dirty: false }).expect("it ends");
+        let mut job = Job::default();
+        (job.snapshot, job.source, job.place) =
+            (volume.take(top, 1), vec![name("a")], vec![name("top"), name("a")]);
+        let ask = |volume: &mut Volume, op| match volume.snapshots(Ask::Restore(Box::new((job.clone(), op))))
+        {
+            Ok(snapshot::Reply::Restored(outcome)) => outcome,
+            other => panic!("{other:?}"),
+        };
+        let needs_fill =
+            |volume: &mut Volume| match ask(volume, Op::Visit(Pass::Check, vec![Cursor::default()])) {
+                Outcome::Visited(all) => {
+                    all[0].findings.iter().any(|(_, found)| matches!(found, Finding::Fill(_)))
+                }
+                other => panic!("{other:?}"),
+            };
+        if was_filled {
+            volume.rig.lease(writer, file, WriteMode::Exclusive).expect("nobody else writes");
+            ask(&mut volume, Op::BeginFill { source: file, target: file });
+            ask(
+                &mut volume,
+                Op::EndFill { directory: Cursor::default(), name: None, target: file, allocated: 0 },
+            );
+        }
+        assert!(!needs_fill(&mut volume), "filled: {was_filled}");
+        volume.rig.lease(writer, file, WriteMode::Extending).expect("nobody else writes");
+        let mut failure = LeaseChange::new(file, WriteMode::None);
+        failure.discard = true;
+        volume.rig.change_lease(writer, failure, None).expect("it ends");
+        assert!(needs_fill(&mut volume), "filled: {was_filled}");
     }
 }

@@ -77,7 +77,8 @@ impl Planner<'_> {
         if source.chunked {
             // The end of an abandoned lease is recorded as a truncation. Its holder may have written without a commit.
             let is_unwritten = is_unwritten && source.truncate_seq() == target.truncate_seq();
-            return Ok(is_unwritten || Origin::load(self.live, to)? == Some(Origin::filled(source, target)));
+            let is_filled = Origin::load(self.live, to)? == Some(Origin::filled(source, target));
+            return Ok(is_unwritten || (is_filled && target.truncate_seq() <= target.modified));
         }
         Ok((is_unwritten && source.data_revision == target.data_revision)
             || self.scope.at.get(&key::inline(from))?.unwrap_or_default()
