@@ -41,6 +41,8 @@ pub(super) struct Metadata {
     pub(super) blocked: BTreeMap<SessionId, MapEpoch>,
     /// Members of the first group that are uncertain only because they were away.
     absent: BTreeSet<DataServerId>,
+    /// Servers that some configuration of the first group has lacked.
+    pub(super) left_out: BTreeSet<DataServerId>,
 }
 
 impl Metadata {
@@ -58,6 +60,7 @@ impl Metadata {
             servers: BTreeMap::new(),
             blocked: BTreeMap::new(),
             absent: BTreeSet::new(),
+            left_out: BTreeSet::new(),
         }
     }
 
@@ -123,6 +126,8 @@ impl Metadata {
     fn bump(&mut self, pg: PgId) {
         self.epoch += 1;
         self.groups.get_mut(&pg).expect("groups do not go").version = self.epoch;
+        self.left_out
+            .extend(self.servers.keys().filter(|server| self.groups[&PG].member(**server).is_none()));
     }
 
     fn pgs(&self) -> Vec<PgId> {

@@ -92,11 +92,11 @@ fn a_member_that_does_not_know_of_its_end_says_how_old_its_map_is() {
         let (mut world, primary, [one, _]) = world(seed);
         world.cut_link(primary, one, 60_000);
         world.isolate(one, 60_000);
+        world.meta.left_out.clear();
         world.write_known(INODE, 9);
         // Until its session ends, it may be made a learner again.
-        let is_in_sync =
-            |world: &World| world.meta.config().in_sync.iter().any(|member| member.server == one);
-        assert!(world.run_until(TIMEOUT_MS, |world| !is_in_sync(world)), "seed {seed}: it is dropped");
+        let is_dropped = |world: &World| world.meta.left_out.contains(&one);
+        assert!(world.run_until(TIMEOUT_MS, is_dropped), "seed {seed}: it is dropped");
         let now = MapEpoch(world.meta.epoch);
         let response = world.read_at(one, INODE, ReadFloor { known: now, ..ANY });
         assert!(is_left_to_the_primary(&response), "seed {seed}: {response:?}");
