@@ -37,6 +37,9 @@ pub(crate) enum RescueCommand {
         /// Only say what would be restored
         #[arg(long)]
         dry_run: bool,
+        /// Restore an exclusive mount's work, because no other mount has used its directory since
+        #[arg(long)]
+        no_successor: bool,
         /// As 'zabfs rescue list' shows it, or its directory
         name: PathBuf,
     },
@@ -65,7 +68,16 @@ impl RescueCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::List { place, json } => list(&place.all()?, json)?,
-            Self::Restore { place, name, dry_run } => restore(&place.client, place.find(&name)?, dry_run)?,
+            Self::Restore { place, name, dry_run, no_successor } => {
+                let saved = place.find(&name)?;
+                ensure!(
+                    no_successor || !saved.is_exclusive(),
+                    "{0} is the work of an exclusive mount, and could damage what a successor has written. Run 'zabfs rescue \
+                     delete {0}', or add --no-successor if no other mount has used the directory since",
+                    escape_path(saved.name())
+                );
+                restore(&place.client, saved, dry_run)?;
+            }
             Self::Delete { place, name, dry_run } => delete(place.find(&name)?, dry_run)?,
         }
         Ok(ExitCode::SUCCESS)
@@ -100,6 +112,7 @@ fn list(all: &[Saved], json: bool) -> anyhow::Result<()> {
                 "cluster": saved.cluster(),
                 "mountpoint": saved.mountpoint(),
                 "files": saved.files(),
+                "exclusive": saved.is_exclusive(),
             })
         };
         println!("{}", serde_json::to_string_pretty(&all.iter().map(row).collect::<Vec<_>>())?);
@@ -109,8 +122,9 @@ fn list(all: &[Saved], json: bool) -> anyhow::Result<()> {
         for saved in all {
             let files =
                 saved.files().map_or("to be copied by hand".to_owned(), |count| format!("{count} files"));
+            let note = if saved.is_exclusive() { " of an exclusive mount" } else { "" };
             println!(
-                "{}  {}  {files}  in {}",
+                "{}  {}  {files}{note}  in {}",
                 escape_path(saved.name()),
                 time(saved),
                 escape_path(saved.path())

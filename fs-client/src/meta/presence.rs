@@ -83,6 +83,10 @@ impl MetaClient {
         self.announcer.exclusive_in.set(Some(generation));
     }
 
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.announcer.exclusive_in.get().is_some()
+    }
+
     /// Whether an [exclusive](crate::exclusive) mount has lost its session. Nothing ends this stop.
     pub(crate) fn is_ousted(&self) -> bool {
         self.announcer.exclusive_in.get().is_some_and(|generation| generation != self.generation())

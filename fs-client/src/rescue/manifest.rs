@@ -18,6 +18,9 @@ pub(super) struct Manifest {
     version: u32,
     pub(super) cluster: String,
     pub(super) mountpoint: String,
+    /// The mount was [exclusive](crate::exclusive).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) exclusive: bool,
     /// `None` until all files are on stable storage.
     pub(super) work: Option<Work>,
 }
@@ -57,8 +60,8 @@ pub(super) struct Contents {
 }
 
 impl Manifest {
-    pub(super) fn new(cluster: String, mountpoint: String) -> Self {
-        Self { version: VERSION, cluster, mountpoint, work: None }
+    pub(super) fn new(cluster: String, mountpoint: String, exclusive: bool) -> Self {
+        Self { version: VERSION, cluster, mountpoint, exclusive, work: None }
     }
 
     pub(super) fn read(directory: &Path) -> io::Result<Self> {

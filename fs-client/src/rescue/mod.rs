@@ -108,8 +108,8 @@ impl Rescues {
         if let Some(chosen) = chosen {
             directories.splice(..directories.len() - 1, [chosen]);
         }
-        self.destination
-            .replace(Destination { directories, manifest: Manifest::new(cluster, self.name.clone()) });
+        let manifest = Manifest::new(cluster, self.name.clone(), self.meta.is_exclusive());
+        self.destination.replace(Destination { directories, manifest });
     }
 
     /// A sentence for each directory with this cluster's saved work.

@@ -73,6 +73,11 @@ impl Saved {
         Some(&self.manifest.as_ref().ok()?.mountpoint)
     }
 
+    /// Whether its mount was exclusive, so that a successor may have gone on without this work.
+    pub fn is_exclusive(&self) -> bool {
+        self.manifest.as_ref().is_ok_and(|manifest| manifest.exclusive)
+    }
+
     /// When it was saved.
     pub fn time(&self) -> SystemTime {
         let modified = |name| self.path.join(name).metadata().and_then(|file| file.modified()).ok();
