@@ -32,7 +32,7 @@ impl ZabFs {
         metrics
             .gauge(
                 "zabfs_mount_stopped",
-                "1 if it has lost deferred work, and refuses changes until 'zabfs resume'.",
+                "1 if it refuses changes, having lost deferred work or its exclusive lock.",
             )
             .set(self.meta.is_stopped());
         metrics

@@ -25,6 +25,16 @@ impl Presence {
     }
 }
 
+/// Whether the CSI driver has made this mountpoint, for a node or for a pod.
+#[must_use]
+pub fn is_kubelets(mountpoint: &str) -> bool {
+    let names: Vec<_> = mountpoint.rsplit('/').take(5).collect();
+    matches!(
+        names[..],
+        ["mount", _, "volumes", _, "plugins"] | ["mount", _, "kubernetes.io~csi", "volumes", _]
+    )
+}
+
 /// A mount has dropped deferred work, and refuses changes until `zabfs resume`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -52,6 +62,7 @@ impl Stop {
     pub fn remedy(mountpoint: &str) -> String {
         match mountpoint.starts_with('(') {
             true => "its program resumes it or starts again".to_owned(),
+            false if is_kubelets(mountpoint) => "the volume's pods on its node are deleted".to_owned(),
             false => format!("'zabfs resume {}'", crate::text::escape_word(mountpoint)),
         }
     }

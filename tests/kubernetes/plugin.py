@@ -31,10 +31,10 @@ def children(process: subprocess.Popen[bytes]) -> list[int]:
 class Node:
     def __init__(self, home: Path, servers: str, identity: Path, number: int = 1) -> None:
         self.port = PORT + number
-        self.home, self.dir, self.log = home, home / "csi", home / "log"
+        self.home, self.dir, self.log = home, home / "plugins/csi", home / "log"
         self.flags = [f"--node=n{number}", "--no-kubernetes", f"--servers={servers}", f"--identity={identity}"]
         self.staged: dict[str, dict[str, Any]] = {}
-        home.mkdir()
+        self.dir.parent.mkdir(parents=True)
         self.start_mounter()
         self.start_plugin()
 

@@ -187,25 +187,26 @@ def test_publishing_repairs_a_mount_that_has_died_or_ended(node):
     assert not mountpoints(node.home)
 
 
+def loses_work(node, pod):
+    """The work may have been committed just in time."""
+    (mount,) = children(node.mounter)
+    for _ in range(20):
+        error_of((pod / f"file-{next(NUMBERS)}").write_text, "x")
+    os.kill(mount, signal.SIGSTOP)
+    for line in zabfs("session", "list").splitlines():
+        if str(node.dir) in line:
+            run("session", "evict", line.split()[0])
+    os.kill(mount, signal.SIGCONT)
+    error_of((pod / ".zabfs/sync").read_text)
+    return (pod / ".zabfs/errors").read_text()
+
+
 def test_a_stopped_mount_is_replaced_after_its_last_pod(node):
     path = volume()
     old = started(node, path, "old", volume_context={"cache": "full"})
     node.publish(path, "job")
-    (mount,) = children(node.mounter)
-
-    def loses_work():
-        """The work may have been committed just in time."""
-        for _ in range(20):
-            error_of((old / f"file-{next(NUMBERS)}").write_text, "x")
-        os.kill(mount, signal.SIGSTOP)
-        for line in zabfs("session", "list").splitlines():
-            if str(node.dir) in line:
-                run("session", "evict", line.split()[0])
-        os.kill(mount, signal.SIGCONT)
-        error_of((old / ".zabfs/sync").read_text)
-        return (old / ".zabfs/errors").read_text()
-
-    wait_until(loses_work)
+    wait_until(lambda: loses_work(node, old))
+    assert "pods on its node are deleted" in (old / ".zabfs/errors").read_text()
     wait_until(lambda: "VolumeMountStopped" in node.log.read_text())
     assert "delete its other pods" in refusal(node.publish, path, "new")[1]
     node.unpublish(path, "job")
@@ -263,6 +264,24 @@ def test_a_replaced_holder_changes_nothing(node, other, cause):
     assert os.listdir(new) == ["file"] and (new / "file").read_text() == "new"
     node.unpublish(path, "old")
     assert "node n2" in refusal(node.publish, path, "again")[1]
+
+
+def test_an_exclusive_mounts_saved_work_is_not_restored_unasked(node):
+    path = volume()
+
+    def saved():
+        loses_work(node, started(node, path, "old", volume_capability=ONE_NODE, volume_context={"cache": "full"}))
+        node.unpublish(path, "old")
+        node.unstage(path)
+        return next(node.home.glob("rescue/*"), None)
+
+    wait_until(saved)
+    (work,) = node.home.glob("rescue/*")
+    before = set(os.listdir(A / path.lstrip("/")))
+    assert "of an exclusive mount" in zabfs("rescue", "list", "--rescue-dir", work.parent)
+    assert "--no-successor" in failure("rescue", "restore", work)
+    assert set(os.listdir(A / path.lstrip("/"))) == before
+    assert "restored" in zabfs("rescue", "restore", "--no-successor", work)
 
 
 def test_a_mount_of_an_older_driver_keeps_its_volume(node, other):

@@ -5,6 +5,7 @@ use crate::mounts::Mounted;
 use fs_client::fuse::mount::BLOCK_FILE_SYSTEM_TYPE;
 use fs_client::fuse::mountinfo::{self, MountInfo};
 use fs_client::rescue::Saved;
+use protocol::presence::is_kubelets;
 use protocol::text::escape_path;
 use std::path::Path;
 use std::time::Duration;
@@ -35,12 +36,18 @@ pub(super) fn check(cluster: Option<&str>) -> Vec<Finding> {
 fn judge(mount: &MountInfo, status: &str, has_helper: bool) -> Vec<Finding> {
     let (shown, is_block) = (escape_path(&mount.mountpoint), mount.kind == BLOCK_FILE_SYSTEM_TYPE);
     let mut findings = Vec::new();
+    let is_volume = is_kubelets(&mount.mountpoint.to_string_lossy());
     if let Some(stop) = status.lines().find_map(|line| line.strip_prefix("STOPPED: ")) {
-        findings.push(Finding::error(
-            CHECK,
-            format!("{shown}: {stop}"),
-            "Redo the lost work after 'zabfs resume'.",
-        ));
+        let cure = match is_volume {
+            true => "Delete the volume's pods on this node.",
+            false if stop.starts_with("this exclusive") => "Unmount it, and mount again.",
+            false => "Redo the lost work after 'zabfs resume'.",
+        };
+        findings.push(Finding::error(CHECK, format!("{shown}: {stop}"), cure));
+    }
+    // The driver syncs a volume before it unmounts it.
+    if is_volume {
+        return findings;
     }
     if !status.contains("sync and syncfs wait") {
         let cure = match is_block {
