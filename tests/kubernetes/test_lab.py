@@ -158,6 +158,23 @@ def test_an_upgrade_that_could_not_work_changes_nothing():
     helm("upgrade", "--reuse-values", "--wait", "--set", "storageClass.parameters.pool=data")
 
 
+def test_a_pod_that_has_lost_its_volume_for_one_node_is_evicted():
+    template = pod("sole", "sole", "node1")
+    labels = template["metadata"]["labels"] = {"app": "sole"}
+    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": template["spec"] | {"restartPolicy": "Always"}}}
+    apply(claim("sole", accessModes=["ReadWriteOnce"]), {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "sole"}, "spec": spec})
+    kubectl("rollout", "status", "deployment/sole")
+    apply(pod("rival", "sole", "node2"))
+    command = re.findall(r"'zabfs (session evict \d+)'", until(lambda: events("rival", "FailedMount")))[0]
+    delete("pod", "rival")
+    (first,) = get("pods", "-l", "app=sole")["items"]
+    zabfs(*command.split())
+    until(lambda: first["metadata"]["uid"] not in str(get("pods", "-l", "app=sole")))
+    kubectl("rollout", "status", "deployment/sole")
+    inside("deployment/sole", "echo x > /data/file")
+    delete("deployment/sole", "pvc/sole", "--cascade=foreground")
+
+
 def test_a_killed_mounter_is_reported_and_replaced():
     victim = web_pods()[0]
     node = victim["spec"]["nodeName"]

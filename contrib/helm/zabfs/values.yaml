@@ -78,7 +78,7 @@ controller:
 
 # The node plugin and the mounter.
 node:
-  # Evict pods whose mount has died, if a controller replaces them.
+  # Evict pods whose mount has died or lost its volume for one node, if a controller replaces them.
   evictPods: false
   # Where mounts save work that they could not commit.
   rescueDir: /var/lib/zabfs-rescue

@@ -74,18 +74,19 @@ impl Watch {
         let (mounts, volumes) = (mountinfo::all()?, Records::all(&self.plugin.dir)?);
         self.staged.set(volumes.len() as i64);
         let mut users = BTreeMap::<Device, Vec<(String, Published)>>::new();
-        let mut doomed = BTreeSet::new();
+        let (mut doomed, mut exclusive) = (BTreeSet::new(), BTreeSet::new());
         let were_bound = std::mem::take(&mut self.bound);
         for records in volumes {
             let Ok(Some(staged)) = records.staged() else { continue };
             let mut is_used = false;
-            let mounter = records.started().ok().flatten().unwrap_or_default().mounter;
-            let is_doomed = mounter.ending_mark(&self.plugin.dir).exists();
+            let started = records.started().ok().flatten().unwrap_or_default();
+            let is_doomed = started.mounter.ending_mark(&self.plugin.dir).exists();
             for published in records.published().unwrap_or_default() {
                 let top = mounts.iter().rfind(|mount| mount.mountpoint == published.target);
                 if let Some(MountInfo { major, minor, .. }) = top {
                     self.bound.insert(published.target.clone());
                     doomed.extend(is_doomed.then_some((*major, *minor)));
+                    exclusive.extend(started.is_exclusive.then_some((*major, *minor)));
                     users.entry((*major, *minor)).or_default().push((staged.directory.clone(), published));
                     is_used = true;
                 } else if published.target.parent().is_some_and(|parent| !parent.exists()) {
@@ -161,8 +162,9 @@ impl Watch {
                 let recently = self.reported.get(&key).copied().filter(|at| at.elapsed() < REMINDER_INTERVAL);
                 if recently.is_none() {
                     self.plugin.warn_of_pod(pod.as_ref(), reason, &message).await;
-                    // A stop after a loss waits for a person, who may want the saved work.
-                    if let Some(pod) = pod.filter(|_| health == Health::Dead) {
+                    // Any other stop waits for a person, who may want to resume the mount.
+                    let is_ousted = matches!(health, Health::Stopped(_)) && exclusive.contains(&device);
+                    if let Some(pod) = pod.filter(|_| health == Health::Dead || is_ousted) {
                         self.evict(&pod).await;
                     }
                 }
