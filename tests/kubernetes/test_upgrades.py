@@ -99,14 +99,20 @@ def test_an_upgrade_stops_no_second_server():
     assert "errors: 0" in zabfs("doctor")
 
 
-def test_an_upgrade_waits_for_a_mounter_that_is_not_ready():
+def test_a_mounter_that_is_not_ready_is_kept():
+    start(pod("quiet", "shared", "node2"))
     shell("kill -STOP $(pgrep -x kubelet)", "node2")
     until(lambda: get("-n", "zabfs", "daemonset", "zabfs-mounter")["status"]["numberReady"] == 2)
     with pytest.raises(AssertionError, match="mounter on node node2 is not ready"):
         helm("upgrade", "--reuse-values", "--set", "image.tag=")
+    kubectl("-n", "zabfs", "rollout", "restart", "daemonset/zabfs-mounter")
+    until(lambda: retired().count("node2") == 2)
     shell("kill -CONT $(pgrep -x kubelet)", "node2")
     settle()
+    assert not any("deletionTimestamp" in one["metadata"] for one in get(*part("retired-mounter"))["items"] if one["spec"]["nodeName"] == "node2")
     writer_goes_on()
+    inside("quiet", "echo x > /data/quiet")
+    delete("pod", "quiet")
 
 
 def test_rendered_manifests_install_and_upgrade():
