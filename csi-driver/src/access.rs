@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use clap::Args;
-use fs_client::client::{Client, Credentials};
+use fs_client::client::{Builder, Client, Credentials};
 use protocol::transport::{Host, HostPort};
 use std::path::PathBuf;
 
@@ -25,9 +25,14 @@ pub(crate) struct Access {
 impl Access {
     /// A client for root, whose `/` is the cluster's directory `root`. It fails after 30 s without a leader.
     pub(crate) async fn connect(&self, root: &str) -> anyhow::Result<Client> {
+        Ok(self.builder(root)?.connect().await?)
+    }
+
+    /// The settings of such a client.
+    pub(crate) fn builder(&self, root: &str) -> anyhow::Result<Builder> {
         let builder = Client::builder("").servers(parse_servers(&self.servers)?).identity(&self.identity);
         let builder = builder.root(root).credentials(Credentials::new(0, 0).umask(0));
-        Ok(builder.name("zabfs-csi").outlast_silence(false).connect().await?)
+        Ok(builder.name("zabfs-csi").outlast_silence(false))
     }
 }
 

@@ -291,6 +291,8 @@ def test_a_mount_of_an_older_driver_keeps_its_volume(node, other):
     next(node.dir.glob("volumes/*/mount.json")).unlink()
     wait_until(lambda: "node n1" in zabfs("locks", "--json"))
     assert "older driver" in refusal(other.stage, path, volume_capability=ONE_NODE)[1]
+    sessions = json.loads(zabfs("session", "list", "--json"))
+    assert max(one["expires_in_ms"] for one in sessions if one["info"]["pid"] == node.plugin.pid) > 60_000, "it outlasts a restart"
     assert node.publish(path, "neighbour", volume_capability=ONE_NODE).stat().st_dev == old.stat().st_dev
     for pod in ("old", "neighbour"):
         node.unpublish(path, pod)

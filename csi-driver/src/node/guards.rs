@@ -1,7 +1,7 @@
 //! Keeps exclusive mounts away from the volumes that a driver without them has mounted on this node.
 //!
 //! Such a mount has no lock, and its access mode is not recorded. So the plugin blocks exclusive mounts in a session of its
-//! own, which mounts for many nodes do not notice. That fences nothing, and lapses while the plugin restarts.
+//! own, which mounts for many nodes do not notice. That fences nothing, and lapses if the plugin stays away.
 
 use crate::access::Access;
 use fs_client::client::Client;
@@ -17,6 +17,8 @@ use tokio::time::{sleep, timeout};
 
 /// Between two checks that the session still has its lock.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+/// The session of a plugin that has ended keeps its lock for so long, until the next plugin has one too.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// A session that cannot be closed in this time expires.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -68,7 +70,8 @@ async fn keep(client: &mut Option<Client>, access: &Access, directory: &str, exc
         let block = async {
             let client = match client {
                 Some(client) => client,
-                None => client.insert(access.connect(directory).await?),
+                None => client
+                    .insert(access.builder(directory)?.session_timeout(SESSION_TIMEOUT).connect().await?),
             };
             anyhow::Ok(client.block_exclusive_mounts(".", exclusive.clone()).await?)
         };
