@@ -5,6 +5,8 @@ pub(crate) const SERVER_DOWN: &str = "Run 'kubectl describe' and 'kubectl logs' 
 pub(crate) const DATA_MISSING: &str = "Run 'kubectl describe' and 'kubectl logs' on its pod, whose number is the server's minus 1. \
     Keep its claim while data is lost.";
 pub(crate) const NO_QUORUM: &str = "Start a majority of the server pods. If their disks are lost, see \"Restoring the metadata\" in CHART.md.";
+pub(crate) const OUTDATED: &str = "Those commands do not work in pods: see \"Lost claims\" in CHART.md. If the cluster is new on \
+    purpose, delete the pods and claims of the old one's volumes.";
 pub(crate) const DEGRADED: &str = "Start the server pods that are down; 'kubectl get pods' lists them.";
 
 /// Whether this runs in such a pod. The chart sets the variable.

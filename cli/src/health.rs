@@ -96,7 +96,9 @@ pub(crate) fn problems(status: &ClusterStatus, hosts: &Hosts) -> Vec<Problem> {
         Problem {
             severity: if is_grave { Severity::Error } else { severity },
             // Intact disks refuse an outdated leader, and need no cure of their own.
-            cure: if is_outdated {
+            cure: if chart::is_pod() && OUTDATED.iter().any(|outdated| text.contains(outdated)) {
+                Some(chart::OUTDATED)
+            } else if is_outdated {
                 text.ends_with("looking").then(|| advice(DISSENTER, chart::NO_QUORUM))
             } else {
                 cure(&text, status)

@@ -83,9 +83,11 @@ impl Arguments {
         let servers =
             ListParams::default().labels(&format!("{},{COMPONENT}=server", selector(&self.release)));
         let is_running = |pod: &Pod| {
+            let mut containers =
+                pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
             pod.metadata.deletion_timestamp.is_none()
                 && pod.name_any() != self.pod
-                && pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running")
+                && containers.any(|one| one.state.as_ref().is_some_and(|state| state.running.is_some()))
         };
         if Api::<Pod>::default_namespaced(client.clone()).list(&servers).await?.iter().any(is_running) {
             return Ok(());
@@ -99,7 +101,8 @@ impl Arguments {
             if let Some(volume) = volumes.iter().find(is_ours) {
                 bail!(
                     "this disk is empty and no other server runs, but the PersistentVolume {} has its files in a cluster; \
-                     bind the servers' old disks (CHART.md, \"Lost claims\"), or set servers.allowNewCluster=true to begin an empty one",
+                     bind the servers' old disks (CHART.md, \"Lost claims\"), or set servers.allowNewCluster=true to begin an empty one, \
+                     and delete the old volumes' pods and claims",
                     volume.name_any()
                 );
             }

@@ -384,6 +384,15 @@ def test_retained_disks_return_only_to_their_own_servers():
     install(empty)
     assert "servers.allowNewCluster" in until(lambda: events("zabfs-server-0", "EmptyDisk"))
     assert not any(shell("ls /var/lib/empty", node) for node in NODES)
+    helm("upgrade", "--reuse-values", "--wait", "--set", "servers.allowNewCluster=true")
+    helm("upgrade", "--reuse-values", "--wait", "--set", "servers.allowNewCluster=false")
+    for node in NODES:
+        shell("pids=$(pgrep -f '^zabfs (meta)?data-server'); kill -STOP $pids; rm -r /var/lib/empty/*; kill -KILL $pids", node)
+    logs = "for n in 0 1 2; do for role in metadata data; do kubectl -n zabfs logs zabfs-server-$n -c $role || true; done; done"
+    until(lambda: shell(logs).count("delete this pod") == 6)
+    delete("-n", "zabfs", "pod", "zabfs-server-1")
+    until(lambda: "no other server runs" in shell("kubectl -n zabfs logs zabfs-server-1 -c check-disk || true"))
+    assert not any(shell("ls /var/lib/empty", node) for node in NODES)
     install(disks)
     settle()
     assert_files_are_whole()

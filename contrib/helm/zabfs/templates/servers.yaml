@@ -123,6 +123,10 @@ spec:
             - -c
             - |
               id=$$((INDEX + 1))
+              if [ -e /tmp/began ] && [ ! -e /var/lib/zabfs/in-use ]; then
+                echo "the disk was emptied or exchanged after its check; delete this pod" >&2; exit 1
+              fi
+              true > /var/lib/zabfs/in-use && true > /tmp/began
               case $POD_IP in *:*) POD_IP="[$POD_IP]" any="[::]" ;; *) any=0.0.0.0 ;; esac
               {{- if eq $role "data" }}
               set -- --listen "$POD_IP:7201" --host "$NODE_NAME" "$@"
