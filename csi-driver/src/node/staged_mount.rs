@@ -141,7 +141,7 @@ impl Plugin {
                 let volume =
                     records.staged().ok().flatten().map(|staged| staged.directory).unwrap_or_default();
                 let message = format!(
-                    "{}: {why}; 'zabfs rescue list' in this node's plugin pod shows saved work",
+                    "{}: {why}; 'zabfs rescue list' in this node's plugin pod shows any saved work",
                     escape(&volume)
                 );
                 self.warn_of_node("VolumeMountFailed", &message).await;

@@ -195,7 +195,8 @@ impl Watch {
         let api = Api::<core::Pod>::namespaced(client.clone(), &pod.namespace);
         let evicting = async {
             let is_replaced = |found: core::Pod| {
-                found.owner_references().iter().any(|owner| owner.controller == Some(true))
+                found.uid().as_ref() == Some(&pod.uid)
+                    && found.owner_references().iter().any(|owner| owner.controller == Some(true))
             };
             if api.get_opt(&pod.name).await?.is_some_and(is_replaced) {
                 let same = Preconditions { uid: Some(pod.uid.clone()), resource_version: None };
@@ -210,7 +211,13 @@ impl Watch {
         if let Err(error) =
             timeout(PROBE_TIMEOUT, evicting).await.unwrap_or_else(|silence| Err(silence.into()))
         {
-            self.plugin.warn_of_pod(Some(pod), "EvictionFailed", &format!("{error:#}")).await;
+            self.plugin
+                .warn_of_pod(
+                    Some(pod),
+                    "EvictionFailed",
+                    &format!("{error:#}; this is tried again every minute, or delete the pod"),
+                )
+                .await;
         }
     }
 }

@@ -73,6 +73,7 @@ metadata:
   namespace: {{ quote $.Release.Namespace }}
   name: {{ $name }}-retired
 spec:
-  maxUnavailable: 0
+  # maxUnavailable would need an owner with a scale.
+  minAvailable: 1000000
   selector:
     matchLabels: {{- include "zabfs.selector" (list . "retired-mounter") | nindent 6 }}
