@@ -6,7 +6,7 @@ use protocol::text::escape;
 use std::path::PathBuf;
 
 /// The others would reach outside the volume, or into the node.
-const ALLOWED: [&str; 22] = [
+const ALLOWED: [&str; 23] = [
     "ro",
     "rw",
     "noexec",
@@ -24,6 +24,7 @@ const ALLOWED: [&str; 22] = [
     "session_timeout",
     "errors",
     "write_through",
+    "nowrite_through",
     "async_dio",
     "noasync_dio",
     "nokernel_cache",

@@ -18,7 +18,7 @@ use futures_util::future::LocalBoxFuture;
 use protocol::Errno;
 use protocol::access::is_revoked_message;
 use protocol::identity::Identity;
-use protocol::settings::{CACHE, FUSEBLK};
+use protocol::settings::{CACHE, FUSEBLK, WRITE_THROUGH};
 use protocol::transport::{Endpoint, Resolver, TransportConfig, TransportError};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -115,7 +115,8 @@ pub struct RunOptions {
     /// Whether one thread's asynchronous calls run in parallel. `None` allows it where io_uring keeps its positions then.
     pub async_dio: Option<bool>,
     /// `-o write_through=always`: descriptors for reading and writing use the page cache whoever opens them, in both cache modes.
-    pub always_writes_through: bool,
+    /// `None` stands for the cluster's setting.
+    pub always_writes_through: Option<bool>,
     /// `-o exclusive`. It has no effect on a snapshot, or with a read-only certificate.
     pub exclusive: Option<Exclusive>,
 }
@@ -278,7 +279,9 @@ impl Session {
         };
         let fs = ZabFs::new(meta, connection.data.clone(), fs_config, waiting.clone());
         fs.set_cache_options(&cache);
-        if options.always_writes_through {
+        let is_default = cache.kernel && !cache.write_through && settings.of(WRITE_THROUGH) == "always";
+        if options.always_writes_through.unwrap_or(is_default) {
+            tracing::info!("write_through=always");
             fs.set_write_through(WriteThroughScope::All);
         }
         if let Some(path) = in_snapshot

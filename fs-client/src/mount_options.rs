@@ -190,7 +190,7 @@ pub struct Remainder {
     /// For [`RunOptions`](crate::mount::RunOptions).
     pub async_dio: Option<bool>,
     /// For [`RunOptions`](crate::mount::RunOptions).
-    pub always_writes_through: bool,
+    pub always_writes_through: Option<bool>,
     /// For [`RunOptions`](crate::mount::RunOptions).
     pub exclusive: Option<Exclusive>,
 }
@@ -347,6 +347,9 @@ impl<'a> OptionList<'a> {
                 self.apply(option, config, &mut remainder)?;
             }
         }
+        if self.synchronous().is_some() {
+            remainder.always_writes_through.get_or_insert(false);
+        }
         if let Some(option) = self.synchronous()
             && remainder.cache.mode.replace(CacheMode::Strict) == Some(CacheMode::Full)
         {
@@ -385,7 +388,7 @@ impl<'a> OptionList<'a> {
         remainder: &mut Remainder,
     ) -> Result<(), OptionError> {
         if let "write_through" | "write_through=always" | "nowrite_through" = option {
-            remainder.always_writes_through = option == "write_through=always";
+            remainder.always_writes_through = Some(option == "write_through=always");
         }
         if remainder.cache.apply(option)? {
             return Ok(());
@@ -572,6 +575,20 @@ mod tests {
         ] {
             let remainder = OptionList::new([text], false).for_mount(&mut config()).expect("all known");
             assert_eq!((remainder.cache.mode, remainder.warnings.len()), (Some(mode), warnings), "{text}");
+        }
+    }
+
+    #[test]
+    fn some_options_override_the_setting_write_through() {
+        for (text, chosen) in [
+            ("sync,async", None),
+            ("dirsync", Some(false)),
+            ("write_through", Some(false)),
+            ("write_through=always,nowrite_through", Some(false)),
+            ("sync,write_through=always", Some(true)),
+        ] {
+            let remainder = OptionList::new([text], false).for_mount(&mut config()).expect("all known");
+            assert_eq!(remainder.always_writes_through, chosen, "{text}");
         }
     }
 

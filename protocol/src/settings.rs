@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// The cache mode of mounts that do not choose one.
 pub const CACHE: &str = "cache";
+/// Whether mounts that do not choose have `-o write_through=always`.
+pub const WRITE_THROUGH: &str = "write_through";
 
 /// Whether the default pool gets more placement groups as data servers are added.
 pub const PG_AUTOSCALE: &str = "pg_autoscale";
@@ -183,6 +185,14 @@ pub const SETTINGS: &[Setting] = &[
         description: "the size beyond which the oldest entries leave the trash early",
         since: version::REMOVALS,
         parse: canonical_limit,
+    },
+    Setting {
+        name: WRITE_THROUGH,
+        default: "off",
+        accepted: "off or always",
+        description: "whether descriptors for reading and writing use the page cache on new mounts",
+        since: version::CACHED_WRITERS,
+        parse: |text| one_of(&["off", "always"], text),
     },
     Setting {
         name: ZOOKEEPER_MAX_BUFFER,

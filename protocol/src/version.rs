@@ -87,6 +87,8 @@ pub const SPLIT_STEPS: u16 = 26;
 /// [digests](crate::cold::fragment::Request::Digest), and [`Request::TakeBack`](crate::fleet::Request::TakeBack). A cluster's
 /// stripe records may name a punch.
 pub const COLD_SPACE: u16 = 26;
+/// From this version on a cluster has the setting [`WRITE_THROUGH`](crate::settings::WRITE_THROUGH).
+pub const CACHED_WRITERS: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;
