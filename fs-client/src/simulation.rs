@@ -131,6 +131,10 @@ pub trait Kernel {
     fn knock(&self, _node: u64) -> LocalFuture<bool> {
         Box::pin(std::future::ready(false))
     }
+    /// A SETATTR of the access time by the mount itself. Resolves to whether it has succeeded.
+    fn touch(&self, _node: u64) -> LocalFuture<bool> {
+        Box::pin(std::future::ready(false))
+    }
     /// Whether a caller is known to be in no page fault.
     fn lacks_mapping(&self, _thread: u32) -> bool {
         false
@@ -234,6 +238,11 @@ pub async fn serve(fs: Rc<ZabFs>, header: RequestHeader, operation: Operation, o
     fs.waiting.finish(header.unique);
     fs.replied();
     reply
+}
+
+/// Switches `-o write_through=always` on for the descriptors that are opened from now on.
+pub fn always_write_through(fs: &ZabFs) {
+    fs.set_write_through(WriteThroughScope::All);
 }
 
 /// Switches `-o write_through` for the descriptors that are opened from now on.

@@ -3,6 +3,7 @@
 import fcntl
 import mmap
 import os
+import random
 from concurrent.futures import ThreadPoolExecutor
 
 from blocks import MIB, read_all
@@ -28,6 +29,39 @@ def a_writer_reads_without_requests(a, b):
             expect(other.read(3), b"mwx", "the bytes after an unlock")
             other.write(b"o")
             expect(os.pread(file.fileno(), 5, 0), b"mwxox", "the bytes after another mount's write")
+
+
+def own_writes_keep_the_pages(a, b):
+    """With `write_through=always`."""
+    contents = bytearray(random.Random(1).randbytes(8 * MIB))
+    (a / "file").write_bytes(contents)
+    with open(a / "file", "r+b", buffering=0) as file:
+        os.fsync(file.fileno())
+
+        def scan():
+            before = total(a, "read_bytes_total"), total(a)
+            assert read_all(file) == contents
+            return total(a, "read_bytes_total") - before[0], total(a) - before[1]
+
+        assert scan()[0] >= 8 * MIB
+        for number in range(1, 9):
+            mtime, offset = os.fstat(file.fileno()).st_mtime_ns, number * 8192
+            contents[offset : offset + 4096] = bytes([number]) * 4096
+            os.pwrite(file.fileno(), contents[offset : offset + 4096], offset)
+            if number % 2:
+                os.fdatasync(file.fileno())
+            if number % 4 == 0:
+                assert (b / "file").stat().st_mtime_ns > mtime
+            # Reading the metrics counts too, and the kernel may evict a page.
+            assert scan()[0] < MIB, number
+            assert (a / "file").stat().st_mtime_ns > mtime
+        times = os.fstat(file.fileno())
+        wait_until("reads need no request", lambda: scan()[1] < 200)
+        assert os.fstat(file.fileno()) == times and (b / "file").stat().st_ctime_ns == times.st_ctime_ns
+        with open(b / "file", "r+b") as other:
+            other.write(b"other")
+        contents[:5] = b"other"
+        scan()
 
 
 def threads_share_a_growing_file(a, b):

@@ -145,7 +145,11 @@ fn worlds_keep_every_promise_and_recover() {
     );
     assert!(mounts.batches >= 5 * worlds && mounts.recalls >= worlds, "mounts defer too little: {mounts:?}");
     assert!(
-        mounts.cached_reads > 0 && mounts.lowered > 0 && mounts.raised > 0 && mounts.audits > 0,
+        mounts.cached_reads > 0
+            && mounts.lowered > 0
+            && mounts.raised > 0
+            && mounts.placed_mtimes > 0
+            && mounts.audits > 0,
         "{mounts:?}"
     );
     assert_exercised(&total, |name| {

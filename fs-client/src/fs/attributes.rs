@@ -119,7 +119,8 @@ impl ZabFs {
         let file = change.handle.and_then(|number| self.handles.file(number).ok());
         let open = file.as_ref().map(|file| &*file.open);
         open.map_or(Ok(()), |open| open.check_change())?;
-        let size = change.size;
+        let (size, pages) = (change.size, self.pages.find(self.inode(node)));
+        let is_own_call = pages.as_ref().is_some_and(|pages| pages.mtime.is_own_call(request, &change));
         let _truncating = size.map(|_| self.pages.truncations.begin(node, request.pid));
         if size.is_none() && change.mtime.is_some() {
             self.fetch_mapped_pages(request, caller).await?;
@@ -133,6 +134,7 @@ impl ZabFs {
         }
         let (namespace, subject, wanted) = (&self.engine.namespace, (self.inode(node), open), wanted(change));
         let attr = match size {
+            None if is_own_call => self.attr(node).await?,
             Some(_) => self.pages.get(subject.0).resize(namespace.set_attr(begun, subject, wanted)).await?,
             None => {
                 let set = async |approval| {
@@ -143,6 +145,7 @@ impl ZabFs {
         };
         self.announce_permissions(request, &attr);
         let attr = self.impose_size(request.pid, attr, size.is_some(), caller).await;
+        pages.iter().for_each(|pages| pages.mtime.note_set(&attr, is_own_call));
         // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))
     }

@@ -248,6 +248,14 @@ impl SelfCalls {
         }
     }
 
+    /// Has the kernel send a SETATTR that sets only the access time to now. Returns whether that has succeeded.
+    pub(crate) async fn touch(&self, file: File) -> bool {
+        if let Some(model) = self.model.get() {
+            return model.touch(file.0).await;
+        }
+        self.call_somehow(file, 0, LOOKUP_TIMEOUT, |file| Some(syscalls::touch(file))).await == Ok(true)
+    }
+
     /// Has the kernel write back a file's dirty pages, and keep them. False if it cannot be made to. `caller` may be 0.
     pub(crate) async fn flush(&self, file: File, caller: u32) -> bool {
         // Another way would not help where this one finds the file.

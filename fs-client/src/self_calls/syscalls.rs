@@ -3,7 +3,10 @@
 use crate::callers::files::{directory_of, inode_on, refer_through};
 use crate::callers::{self, Device};
 use protocol::{Attr, InodeId};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, openat, statx};
+use rustix::fs::{
+    AtFlags, CWD, Mode, OFlags, Statx, StatxFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, openat,
+    statx, utimensat,
+};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -74,6 +77,13 @@ pub(super) fn root_above(thread: u32, device: Device) -> Option<OwnedFd> {
 pub(super) fn knock(file: OwnedFd) -> bool {
     rustix::fs::removexattr(format!("/proc/thread-self/fd/{}", file.as_raw_fd()), KNOCK)
         == Err(rustix::io::Errno::NODATA)
+}
+
+/// Sets the file's access time to now, and leaves its mtime.
+pub(super) fn touch(file: OwnedFd) -> bool {
+    let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+    let times = Timestamps { last_access: time(UTIME_NOW), last_modification: time(UTIME_OMIT) };
+    utimensat(CWD, format!("/proc/thread-self/fd/{}", file.as_raw_fd()), &times, AtFlags::empty()).is_ok()
 }
 
 /// Has the kernel write back the file's dirty pages, and keep them. `None` if the file cannot be opened.

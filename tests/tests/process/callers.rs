@@ -1,6 +1,7 @@
 //! The mount is right, and cheap, whoever calls it. With `--long`, each of these tests also runs contained.
 
 use cluster_tests::harness::{Server, Target};
+use cluster_tests::programs::zabfs_binary;
 
 use crate::Row;
 use crate::outages::{command, stage};
@@ -13,6 +14,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("callers::everyday_patterns_stay_within_their_budgets", (600, 900), budgets),
     ("callers::the_only_user_of_a_file_reads_it_from_memory", (120, 120), blocks),
     ("callers::with_write_through_writers_use_the_page_cache", (120, 900), write_through),
+    ("callers::with_write_through_as_a_setting_writers_keep_their_pages", (120, 900), always),
 ];
 
 fn renames(scene: &Scene) -> anyhow::Result<()> {
@@ -66,4 +68,23 @@ fn write_through(scene: &Scene) -> anyhow::Result<()> {
         stage.play("blocks", "two_mounts_use_a_database_in_turn", &[])?;
     }
     stage.play("write_through", "threads_share_a_growing_file", &[])
+}
+
+fn always(scene: &Scene) -> anyhow::Result<()> {
+    let mut stage = stage(scene, "session_timeout=10")?;
+    let layout = stage.cluster.layout();
+    scene.bash(
+        30,
+        &format!(
+            "'{}' config set --dir '{}' write_through always",
+            zabfs_binary()?.display(),
+            layout.dir().display()
+        ),
+    )?;
+    for mode in ["full", "strict"] {
+        stage.mounts[0] = scene.mount_with(&stage.cluster, mode, &format!("cache={mode}"))?;
+        stage.play_in(&format!("{mode}-own"), "write_through", "own_writes_keep_the_pages", &[])?;
+        stage.play_in(&format!("{mode}-turns"), "blocks", "two_mounts_use_a_database_in_turn", &[])?;
+    }
+    Ok(())
 }

@@ -5,7 +5,7 @@
 
 use super::cache::Given;
 use crate::callers;
-use crate::fs::ZabFs;
+use crate::fs::{WriteThroughScope, ZabFs};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -40,6 +40,10 @@ impl ZabFs {
         let code = callers::status_field(std::process::id(), "RssFile:");
         let code_kib = code.and_then(|text| text.trim_end_matches(" kB").parse::<usize>().ok());
         let budget = share(half, code_kib.unwrap_or(0) << 10);
+        // Nearly every page of such a mount could be mapped, and few are.
+        if self.pages.writes_through.get() == WriteThroughScope::All {
+            self.pages.limit_baselines(budget / 4);
+        }
         let (mut next, mut can_prune) = (0, true);
         loop {
             sleep(CHECK_EVERY).await;

@@ -162,9 +162,12 @@ impl Daemon {
         if let FrontEnd::Library(client) = &self.front_end { Some(client.clone()) } else { None }
     }
 
-    pub(super) fn set_write_through(&self, is_on: bool) {
+    pub(super) fn set_write_through(&self, is_on: bool, is_always: bool) {
         if let FrontEnd::Mount(fs) = &self.front_end {
             simulation::set_write_through(fs, is_on);
+            if is_on && is_always {
+                simulation::always_write_through(fs);
+            }
         }
     }
 

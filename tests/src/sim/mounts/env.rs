@@ -47,6 +47,8 @@ pub struct MountCounts {
     pub lowered: u64,
     /// The same, because they were too small.
     pub raised: u64,
+    /// Self-calls that put an mtime in place.
+    pub placed_mtimes: u64,
     /// Sessions of running mounts that were evicted.
     pub evictions: u64,
     /// Calls of the client library.
@@ -72,6 +74,7 @@ impl MountCounts {
         self.lost += other.lost;
         self.lowered += other.lowered;
         self.raised += other.raised;
+        self.placed_mtimes += other.placed_mtimes;
         self.evictions += other.evictions;
         self.library_calls += other.library_calls;
         self.dropped_futures += other.dropped_futures;

@@ -228,7 +228,7 @@ impl Host {
     pub(super) fn set_write_through(&self, is_on: bool) {
         if let Some(Mounted { kernel, daemon, .. }) = &self.mounted {
             kernel.writes_through.set(is_on);
-            daemon.set_write_through(is_on);
+            daemon.set_write_through(is_on, is_on && kernel.is_full && kernel.env.chance(500));
         }
     }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use fs_client::fuse::abi::{ROOT_NODE, opcode};
 use fs_client::fuse::notify::Known;
+use fs_client::fuse::operation::{SetAttr, TimeOrNow};
 use fs_client::fuse::{Operation, Reply, RequestHeader};
 use fs_client::simulation::{self, Activity, KNOCK, LocalFuture};
 use fs_client::snapshot::SnapshotReader;
@@ -561,6 +562,18 @@ impl simulation::Kernel for Notifier {
             let (_lock, caller) = (inode.lock.write().await, kernel.scheduler.new_daemon_thread());
             let reply = kernel.request(caller, node, Operation::RemoveXattr { name: KNOCK.into() }).await;
             let _ = sender.send(reply == Err(Errno(libc::ENODATA)));
+        });
+        Box::pin(async move { answered.await.unwrap_or(false) })
+    }
+
+    fn touch(&self, node: u64) -> LocalFuture<bool> {
+        let (kernel, (sender, answered)) = (self.0.clone(), oneshot::channel());
+        self.0.executor.spawn(async move {
+            let Some(inode) = kernel.inode(node).filter(|_| !kernel.is_detached.get()) else { return };
+            let change = SetAttr { atime: Some(TimeOrNow::Now), ..SetAttr::default() };
+            kernel.env.counts.borrow_mut().placed_mtimes += 1;
+            let _ = sender
+                .send(kernel.setattr(kernel.scheduler.new_daemon_thread(), &inode, change).await.is_ok());
         });
         Box::pin(async move { answered.await.unwrap_or(false) })
     }

@@ -286,6 +286,8 @@ impl Kernel {
         let reply = self.request(caller, inode.node, Operation::SetAttr(change)).await;
         inode.truncation.set(None);
         let Reply::Attributes(attr, valid) = reply? else { return Err(EPROTO) };
+        // Only a new size drops pages here.
+        inode.stat.update(|stat| Stat { mtime: attr.mtime, ..stat });
         self.take_attributes(caller, inode, (attr.into(), valid), None).await;
         Ok(())
     }

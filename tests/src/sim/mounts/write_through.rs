@@ -131,6 +131,10 @@ impl Counter {
         while !self.is_finished.get() && self.value.get() < COUNT_MAX {
             let last = self.value.get();
             if part == Part::Reader {
+                // A run of reads has the mount put the mtime in place.
+                for _ in 0..env.pick(&[0, 0, 0, 70]) {
+                    kernel.pread(*caller, file, 0, WORD).await?;
+                }
                 let words = words_of(&kernel.pread(*caller, file, 0, WORD).await?);
                 if words.first().is_none_or(|found| *found < last) {
                     process.fail(

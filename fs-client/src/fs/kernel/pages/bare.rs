@@ -24,13 +24,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Memory for the baselines of one mount.
+/// Memory for the baselines of one mount, unless it has `write_through=always`.
 const BASELINE_BYTES_MAX: usize = 224 << 20;
 /// What one step of an eviction looks at, and how many steps one fill pays for.
 const STEP_BYTES: usize = 1 << 20;
 const STEPS_MAX: usize = 16;
-/// The youngest baselines stay: their pages are the likeliest to be dirty.
-const YOUNG_PAGES: u64 = (BASELINE_BYTES_MAX / 2 / PAGE_BYTES) as u64;
 
 /// Those of one file.
 #[derive(Default)]
@@ -39,6 +37,8 @@ pub(super) struct BarePages {
     evicted_at_fill: Cell<u64>,
     /// The ranges of this mount's [`OwnChange`]s.
     changing: RefCell<Vec<Range<u64>>>,
+    /// The running write has changed a part of a bare page, which must be dropped.
+    pub(super) lacks_checksum: Cell<bool>,
     comparisons: Cell<u32>,
     compared: Notify,
 }
@@ -62,12 +62,19 @@ impl PageCache {
         self.mappings.baselines.borrow_mut().note_cut(inode, size);
     }
 
+    /// Sets the memory for baselines.
+    pub(in crate::fs) fn limit_baselines(&self, bytes: usize) {
+        self.baseline_bytes_max.set(Some(bytes));
+    }
+
     /// Brings the baselines towards their limit.
     pub(super) fn evict_baselines(&self) {
         let mut baselines = self.mappings.baselines.borrow_mut();
-        let old = baselines.clock().saturating_sub(YOUNG_PAGES);
+        let bytes_max = self.baseline_bytes_max.get().unwrap_or(BASELINE_BYTES_MAX);
+        // The youngest stay: their pages are the likeliest to be dirty.
+        let old = baselines.clock().saturating_sub((bytes_max / 2 / PAGE_BYTES) as u64);
         for _ in 0..STEPS_MAX {
-            if baselines.bytes() <= BASELINE_BYTES_MAX {
+            if baselines.bytes() <= bytes_max {
                 return;
             }
             let Some((inode, range)) = baselines.next_victims(STEP_BYTES) else { return };

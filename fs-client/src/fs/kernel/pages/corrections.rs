@@ -116,6 +116,9 @@ impl ZabFs {
         } else {
             self.note_offer(request.pid, &attr);
         }
+        if reads {
+            self.note_question(&attr);
+        }
         Ok(attr)
     }
 

@@ -21,6 +21,7 @@ mod exclusion;
 mod flush;
 mod gather;
 mod grace;
+mod mtimes;
 mod pins;
 mod recalls;
 mod resizes;
@@ -82,6 +83,8 @@ pub(in crate::fs) struct PageCache {
     grace_periods: Cell<u64>,
     /// `-o write_through`
     pub(in crate::fs) writes_through: Cell<WriteThroughScope>,
+    /// Memory for baselines, if it is not the default.
+    baseline_bytes_max: Cell<Option<usize>>,
     /// When the log last named that option.
     advised_at: Cell<Option<Duration>>,
     pub(in crate::fs) pins: pins::Pins,
@@ -121,6 +124,7 @@ pub(crate) struct FilePages {
     pub(in crate::fs) write_backs: write_back::WriteBacks,
     pub(in crate::fs) sharing: sharing::Sharing,
     pub(in crate::fs) exclusive_owners: write_through::ExclusiveOwners,
+    pub(in crate::fs) mtime: mtimes::KernelMtime,
     bare: bare::BarePages,
     exclusion: exclusion::Exclusion,
     pinned: pins::Pinned,
@@ -325,8 +329,10 @@ impl ZabFs {
     pub(in crate::fs) fn note_write_through(self: &Rc<Self>, node: &Rc<FilePages>, offset: u64, data: &[u8]) {
         self.send_gathered(node);
         self.note_fill(node);
+        node.mtime.note_write();
         if node.mappers.get() > 0 {
-            self.pages.mappings.baselines.borrow_mut().write_through(node.inode, offset, data);
+            let is_whole = self.pages.mappings.baselines.borrow_mut().write_through(node.inode, offset, data);
+            node.bare.lacks_checksum.set(!is_whole);
             self.pages.evict_baselines();
             exclusion::Keeper::start(self, node);
         }

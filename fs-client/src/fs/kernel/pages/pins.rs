@@ -9,14 +9,13 @@
 //! | the mount, to have them written back | it [flushes](super::flush) them |
 //! | the mount, to free their baselines | they become [bare](super::bare) |
 //! | the kernel, at an `open` | it is told to keep them |
-//! | the kernel, when it takes a new mtime | it is made to [discard that](hide_mtime) |
+//! | the kernel, when it takes a new mtime | it is made to [discard that](super::mtimes) |
 //!
 //! Where dropping them has a purpose, a guess decides: a thread that has faulted pages in and sends READs may be reading into them.
 
 use super::{FilePages, PageCache};
-use crate::fs::ZabFs;
 use crate::os;
-use protocol::{Attr, InodeId};
+use protocol::InodeId;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -77,17 +76,5 @@ impl Drop for Pinning {
             node.pinned.running.update(|count| count - 1);
             node.pinned.expected_until.set(os::boottime() + EXPECTED_FOR);
         }
-    }
-}
-
-/// The kernel is about to be offered these attributes, and has their size. It is made to discard them if it would only drop
-/// current pages for this mount's own changes. `stat` takes its result from the reply all the same.
-pub(super) fn hide_mtime(fs: &ZabFs, attr: &Attr) {
-    let Some(node) = fs.pages.find(attr.inode).filter(|node| node.may_be_dirty()) else { return };
-    // Without attributes, each cached `read` is a request.
-    let is_worthwhile = node.readers.get() == 0 || node.pinned.is_likely();
-    let id = fs.node_id(attr.inode);
-    if is_worthwhile && fs.is_current(&node) && fs.begin_attempt(id, attr).is_none() {
-        fs.kernel.invalidate_attributes(id);
     }
 }

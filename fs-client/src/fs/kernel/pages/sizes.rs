@@ -1,6 +1,6 @@
 //! Which sizes the kernel has, and which it has been sent and may yet take.
 
-use super::{FilePages, pins};
+use super::FilePages;
 use crate::core::padding::{Bounds, Holds, Sizes, Sizing, Untaken, Verdict};
 use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::notify::Known;
@@ -141,7 +141,7 @@ impl ZabFs {
             return;
         }
         if self.has_size(node, attr.size) {
-            return pins::hide_mtime(self, attr);
+            return self.hide_mtime(attr);
         }
         // A correction may have found a larger size since these attributes were fetched.
         self.sizes().note_size(node, attr.size);

@@ -130,7 +130,7 @@ impl<'a> WriteThrough<'a> {
                 () = fs.outwait_holders(node) => {}
                 () = caller.abandoned() => {}
             }
-        } else if is_refilled || *is_append || !is_leased {
+        } else if is_refilled || *is_append || !is_leased || node.bare.lacks_checksum.take() {
             self.drop_pages();
         }
         written

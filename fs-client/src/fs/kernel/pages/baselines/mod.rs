@@ -139,9 +139,9 @@ impl Baselines {
         }
     }
 
-    /// The kernel copied a `write` into its pages, which stay clean.
-    pub(in crate::fs) fn write_through(&mut self, inode: InodeId, offset: u64, data: &[u8]) {
-        let (mut at, mut rest) = (offset, data);
+    /// The kernel copied a `write` into its pages, which stay clean. False if a bare page has lost its checksum.
+    pub(in crate::fs) fn write_through(&mut self, inode: InodeId, offset: u64, data: &[u8]) -> bool {
+        let (mut at, mut rest, mut is_whole) = (offset, data, true);
         while !rest.is_empty() {
             let within = at as usize % PAGE;
             let (part, later) = rest.split_at(rest.len().min(PAGE - within));
@@ -149,11 +149,14 @@ impl Baselines {
                 self.clock += 1;
                 self.put((inode, at), Baseline::new(part.to_vec(), self.clock));
             } else {
-                self.patch((inode, at - within as u64), within, part);
+                let key = (inode, at - within as u64);
+                is_whole &= self.pages.contains_key(&key) || self.evicted.get(inode, at).is_none();
+                self.patch(key, within, part);
                 self.evicted.forget(inode, &(at..at + 1));
             }
             (at, rest) = (at + part.len() as u64, later);
         }
+        is_whole
     }
 
     /// Takes written-back pages as the new baselines, and returns what the mapping changed in them.
@@ -366,7 +369,7 @@ mod tests {
     fn writes_through_the_page_cache_are_no_changes_of_the_mapping() {
         let mut baselines = Baselines::default();
         baselines.fill(FILE, 0, PAGE, &[]);
-        baselines.write_through(FILE, 10, &[1; 2 * PAGE]);
+        assert!(baselines.write_through(FILE, 10, &[1; 2 * PAGE]));
         let mut pages = vec![1; 2 * PAGE];
         pages[..10].fill(0);
         assert_eq!(baselines.take_changes(FILE, 0, &pages.into()).writes, []);
@@ -410,7 +413,7 @@ mod tests {
         baselines.evict(FILE, &(0..u64::MAX), baselines.clock());
         let mut stored = vec![7; PAGE + 10];
         stored[3] = 8;
-        baselines.write_through(FILE, 3, &[8]);
+        assert!(!baselines.write_through(FILE, 3, &[8]), "the page has to be dropped");
         baselines.note_cut(FILE, stored.len() as u64);
         let mut pages = stored.clone();
         (pages[PAGE - 1], pages[PAGE]) = (1, 1);
