@@ -7,6 +7,7 @@
 
 use super::grace::pauses;
 use super::rivals::PROOF_TIMEOUT;
+use super::write_through::Mtimes;
 use super::{FilePages, WHOLE_FILE};
 use crate::backoff::Backoff;
 use crate::callers;
@@ -117,7 +118,7 @@ impl ZabFs {
             self.note_offer(request.pid, &attr);
         }
         if reads {
-            self.note_question(&attr);
+            Mtimes::note_question(self, &attr);
         }
         Ok(attr)
     }

@@ -21,7 +21,6 @@ mod exclusion;
 mod flush;
 mod gather;
 mod grace;
-mod mtimes;
 mod pins;
 mod recalls;
 mod resizes;
@@ -124,7 +123,7 @@ pub(crate) struct FilePages {
     pub(in crate::fs) write_backs: write_back::WriteBacks,
     pub(in crate::fs) sharing: sharing::Sharing,
     pub(in crate::fs) exclusive_owners: write_through::ExclusiveOwners,
-    pub(in crate::fs) mtime: mtimes::KernelMtime,
+    pub(in crate::fs) mtime: write_through::KernelMtime,
     bare: bare::BarePages,
     exclusion: exclusion::Exclusion,
     pinned: pins::Pinned,

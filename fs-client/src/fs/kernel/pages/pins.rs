@@ -9,7 +9,7 @@
 //! | the mount, to have them written back | it [flushes](super::flush) them |
 //! | the mount, to free their baselines | they become [bare](super::bare) |
 //! | the kernel, at an `open` | it is told to keep them |
-//! | the kernel, when it takes a new mtime | it is made to [discard that](super::mtimes) |
+//! | the kernel, when it takes a new mtime | it is made to [discard that](super::write_through::Mtimes) |
 //!
 //! Where dropping them has a purpose, a guess decides: a thread that has faulted pages in and sends READs may be reading into them.
 

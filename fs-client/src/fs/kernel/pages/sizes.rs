@@ -1,6 +1,7 @@
 //! Which sizes the kernel has, and which it has been sent and may yet take.
 
 use super::FilePages;
+use super::write_through::Mtimes;
 use crate::core::padding::{Bounds, Holds, Sizes, Sizing, Untaken, Verdict};
 use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::notify::Known;
@@ -141,7 +142,7 @@ impl ZabFs {
             return;
         }
         if self.has_size(node, attr.size) {
-            return self.hide_mtime(attr);
+            return Mtimes(self).hide(attr);
         }
         // A correction may have found a larger size since these attributes were fetched.
         self.sizes().note_size(node, attr.size);

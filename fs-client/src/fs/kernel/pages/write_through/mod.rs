@@ -3,6 +3,10 @@
 //! The kernel copies such a `write` into its pages, and then sends it. It may keep the last page locked until the answer. So the
 //! answer never waits for an invalidation: pages that may be wrong are dropped behind it, and reads wait for that.
 
+mod mtimes;
+
+pub(super) use mtimes::{KernelMtime, Mtimes};
+
 use super::FilePages;
 use super::sharing::Usage;
 use crate::engine::LockClass;

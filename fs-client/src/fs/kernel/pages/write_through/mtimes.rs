@@ -4,7 +4,7 @@
 //! reply; `stat` takes its result from the reply all the same. Each cached `read` then asks again. The reply to a SETATTR drops
 //! nothing, so after some of those questions the mount calls `utimensat`, and answers that without a change.
 
-use super::{FilePages, WriteThroughScope};
+use super::{FilePages, Scope};
 use crate::callers;
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
@@ -30,7 +30,7 @@ pub(in crate::fs) struct KernelMtime {
 }
 
 impl KernelMtime {
-    pub(super) fn note_write(&self) {
+    pub(in crate::fs) fn note_write(&self) {
         self.placed.set(None);
         self.questions.set(0);
     }
@@ -52,52 +52,57 @@ impl KernelMtime {
     }
 }
 
-impl ZabFs {
+/// The mtimes that one mount shows its kernel.
+pub(in crate::fs) struct Mtimes<'a>(pub(in crate::fs) &'a ZabFs);
+
+impl Mtimes<'_> {
     fn places_mtime(&self, node: &FilePages) -> bool {
-        self.pages.writes_through.get() == WriteThroughScope::All && !node.mtime.is_out_of_reach.get()
+        self.0.pages.writes_through.get() == Scope::All && !node.mtime.is_out_of_reach.get()
     }
 
     /// The kernel is about to be offered these attributes, and has their size. It is made to discard them if it would only drop
     /// current pages.
-    pub(super) fn hide_mtime(&self, attr: &Attr) {
-        let Some(node) = self.pages.find(attr.inode).filter(|node| !node.mtime.is_in_place(attr)) else {
+    pub(in crate::fs) fn hide(&self, attr: &Attr) {
+        let Some(node) = self.0.pages.find(attr.inode).filter(|node| !node.mtime.is_in_place(attr)) else {
             return;
         };
         let is_worthwhile = node.readers.get() == 0 || node.pinned.is_likely() || self.places_mtime(&node);
-        let id = self.node_id(attr.inode);
+        let id = self.0.node_id(attr.inode);
         if node.may_be_dirty()
             && is_worthwhile
-            && self.is_current(&node)
-            && self.begin_attempt(id, attr).is_none()
+            && self.0.is_current(&node)
+            && self.0.begin_attempt(id, attr).is_none()
         {
-            self.kernel.invalidate_attributes(id);
+            self.0.kernel.invalidate_attributes(id);
         } else {
             node.mtime.placed.set(None);
         }
     }
 
     /// A cached `read` is about to get these attributes.
-    pub(super) fn note_question(self: &Rc<Self>, attr: &Attr) {
-        let Some(node) = self.pages.find(attr.inode).filter(|node| self.places_mtime(node)) else { return };
-        let is_of_use = node.may_be_dirty() && self.is_current(&node) && !node.turns().is_watched();
+    pub(in crate::fs) fn note_question(fs: &Rc<ZabFs>, attr: &Attr) {
+        let Some(node) = fs.pages.find(attr.inode).filter(|node| Mtimes(fs).places_mtime(node)) else {
+            return;
+        };
+        let is_of_use = node.may_be_dirty() && fs.is_current(&node) && !node.turns().is_watched();
         if is_of_use && !node.mtime.is_calling.get() && !node.mtime.is_in_place(attr) {
             node.mtime.questions.update(|count| count + 1);
             if node.mtime.questions.get() >= QUESTIONS_MAX {
                 node.mtime.is_calling.set(true);
-                spawn_local(self.clone().place_mtime(node));
+                spawn_local(place(fs.clone(), node));
             }
         }
     }
+}
 
-    async fn place_mtime(self: Rc<Self>, node: Rc<FilePages>) {
-        let id = self.node_id(node.inode);
-        // The times are committed before the call takes the file's lock.
-        if self.attr(id).await.is_ok() {
-            let is_placed = self.kernel.self_calls.touch((id, self.file_of(id))).await;
-            node.mtime.is_out_of_reach.set(!is_placed);
-            node.mtime.placed.update(|placed| placed.filter(|_| is_placed));
-        }
-        node.mtime.questions.set(0);
-        node.mtime.is_calling.set(false);
+async fn place(fs: Rc<ZabFs>, node: Rc<FilePages>) {
+    let id = fs.node_id(node.inode);
+    // The times are committed before the call takes the file's lock.
+    if fs.attr(id).await.is_ok() {
+        let is_placed = fs.kernel.self_calls.touch((id, fs.file_of(id))).await;
+        node.mtime.is_out_of_reach.set(!is_placed);
+        node.mtime.placed.update(|placed| placed.filter(|_| is_placed));
     }
+    node.mtime.questions.set(0);
+    node.mtime.is_calling.set(false);
 }
