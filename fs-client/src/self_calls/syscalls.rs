@@ -79,11 +79,11 @@ pub(super) fn knock(file: OwnedFd) -> bool {
         == Err(rustix::io::Errno::NODATA)
 }
 
-/// Sets the file's access time to now, and leaves its mtime.
+/// Sets the file's access time to now, and leaves its mtime. It fails before Linux 5.8.
 pub(super) fn touch(file: OwnedFd) -> bool {
     let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
     let times = Timestamps { last_access: time(UTIME_NOW), last_modification: time(UTIME_OMIT) };
-    utimensat(CWD, format!("/proc/thread-self/fd/{}", file.as_raw_fd()), &times, AtFlags::empty()).is_ok()
+    utimensat(&file, "", &times, AtFlags::EMPTY_PATH).is_ok()
 }
 
 /// Has the kernel write back the file's dirty pages, and keep them. `None` if the file cannot be opened.
