@@ -95,7 +95,10 @@ fn a_member_that_does_not_know_of_its_end_says_how_old_its_map_is() {
         world.meta.left_out.clear();
         world.write_known(INODE, 9);
         // Until its session ends, it may be made a learner again.
-        let is_dropped = |world: &World| world.meta.left_out.contains(&one);
+        let is_dropped = |world: &World| {
+            world.meta.left_out.contains(&one)
+                && world.meta.config().in_sync.iter().all(|member| member.server != one)
+        };
         assert!(world.run_until(TIMEOUT_MS, is_dropped), "seed {seed}: it is dropped");
         let now = MapEpoch(world.meta.epoch);
         let response = world.read_at(one, INODE, ReadFloor { known: now, ..ANY });
