@@ -40,8 +40,7 @@ fn judge(mount: &MountInfo, status: &str, has_helper: bool) -> Vec<Finding> {
     if let Some(stop) = status.lines().find_map(|line| line.strip_prefix("STOPPED: ")) {
         let cure = match is_volume {
             true => "Delete the volume's pods on this node.",
-            false if stop.starts_with("this exclusive") => "Unmount it, and mount again.",
-            false => "Redo the lost work after 'zabfs resume'.",
+            false => "Redo the lost work after 'zabfs resume'. Unmount an exclusive mount instead.",
         };
         findings.push(Finding::error(CHECK, format!("{shown}: {stop}"), cure));
     }
