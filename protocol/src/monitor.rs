@@ -66,6 +66,12 @@ pub enum Request {
     Snapshots,
     /// Since [`COLD_DATA`](crate::version::COLD_DATA) → [`Reply::Cold`]
     Cold(crate::cold::Request),
+    /// `write_through=always` would have saved many requests of the session's last report. Since
+    /// [`CACHED_WRITERS`](crate::version::CACHED_WRITERS) → [`Reply::Done`]
+    SuggestWriteThrough,
+    /// The sessions that have said so lately. Since [`CACHED_WRITERS`](crate::version::CACHED_WRITERS) →
+    /// [`Reply::WriteThroughSuggestions`]
+    WriteThroughSuggestions,
 }
 
 /// A successful answer.
@@ -82,6 +88,7 @@ pub enum Reply {
     ZooKeeper(Option<ZooKeeper>),
     Snapshots(Snapshots),
     Cold(crate::cold::Reply),
+    WriteThroughSuggestions(Vec<SessionId>),
 }
 
 /// The snapshots of a cluster.

@@ -23,17 +23,24 @@ const CONTENDERS_MAX: usize = 16;
 /// Longest path of an overview, in bytes.
 const PATH_BYTES_MAX: usize = 1024;
 
-/// The last report of each session, and when it came.
+/// What mounts have told the leader.
 #[derive(Debug, Default)]
-pub(crate) struct Activities(BTreeMap<SessionId, (u64, Activity)>);
+pub(crate) struct Activities {
+    /// The last report of each session, and when it came.
+    reports: BTreeMap<SessionId, (u64, Activity)>,
+    /// When each last suggested `write_through=always`.
+    suggestions: BTreeMap<SessionId, u64>,
+}
 
 impl Activities {
     pub(super) fn forget(&mut self, session: SessionId) {
-        self.0.remove(&session);
+        self.reports.remove(&session);
+        self.suggestions.remove(&session);
     }
 
     fn current(&self, now: u64) -> impl Iterator<Item = (SessionId, &Activity)> {
-        let fresh = self.0.iter().filter(move |(_, (at, _))| now.saturating_sub(*at) <= REPORT_LIFETIME_MS);
+        let fresh =
+            self.reports.iter().filter(move |(_, (at, _))| now.saturating_sub(*at) <= REPORT_LIFETIME_MS);
         fresh.map(|(session, (_, activity))| (*session, activity))
     }
 
@@ -72,8 +79,19 @@ impl Activities {
         if !activity.is_valid() {
             return Err(MetaError::Refused("the activity report exceeds its limits".into()));
         }
-        self.0.insert(cx.replica.session(client)?, (cx.now.ms, activity));
+        self.reports.insert(cx.replica.session(client)?, (cx.now.ms, activity));
         Ok(Reply::Done)
+    }
+
+    pub(crate) fn take_suggestion(&mut self, cx: &Context<'_>, client: ClientId) -> Result<Reply, MetaError> {
+        self.suggestions.insert(cx.replica.session(client)?, cx.now.ms);
+        Ok(Reply::Done)
+    }
+
+    pub(crate) fn show_suggestions(&self, cx: &Context<'_>) -> Reply {
+        let now = cx.now.ms;
+        let fresh = self.suggestions.iter().filter(|(_, at)| now.saturating_sub(**at) <= REPORT_LIFETIME_MS);
+        Reply::WriteThroughSuggestions(fresh.map(|(session, _)| *session).collect())
     }
 
     pub(crate) fn show_overview(

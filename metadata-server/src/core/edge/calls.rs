@@ -180,6 +180,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::Overview(query) => {
                 self.in_tree(|all, cx| all.activities.show_overview(cx, client, query))?
             }
+            Request::SuggestWriteThrough => {
+                self.in_tree(|all, cx| all.activities.take_suggestion(cx, client))?
+            }
+            Request::WriteThroughSuggestions => {
+                self.in_tree(|all, cx| Ok::<_, MetaError>(all.activities.show_suggestions(cx)))?
+            }
             Request::StaleSessions => {
                 Reply::StaleSessions(self.in_tree(|_, cx| sessions::stale_sessions(cx))?)
             }
