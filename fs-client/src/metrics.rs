@@ -129,7 +129,7 @@ impl ZabFs {
             activity.operations = operations.rates_since(&earlier, interval);
             activity.files = monitor::busiest(files);
             earlier = operations;
-            self.meta.report(activity).await;
+            self.meta.report(activity, self.suggests_write_through(interval)).await;
         }
     }
 }

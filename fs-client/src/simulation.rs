@@ -98,6 +98,10 @@ pub trait Kernel {
     fn invalidate_pages(&self, node: u64, range: Range<u64>) -> LocalFuture<Known>;
     /// INVAL_INODE at offset -1.
     fn invalidate_attributes(&self, node: u64) -> Known;
+    /// RETRIEVE
+    fn retrieve(&self, _node: u64, _range: Range<u64>) -> Bytes {
+        Bytes::new()
+    }
     /// INVAL_ENTRY, with or without EXPIRE_ONLY.
     fn invalidate_entry(&self, parent: u64, name: &[u8], expire_only: bool) -> LocalFuture<Known>;
     /// A GETATTR by the mount itself, unless the node's size is `wanted`. Resolves to the size when that holds, or after

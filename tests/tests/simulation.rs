@@ -149,6 +149,7 @@ fn worlds_keep_every_promise_and_recover() {
             && mounts.lowered > 0
             && mounts.raised > 0
             && mounts.placed_mtimes > 0
+            && mounts.kept_closed_pages > 0
             && mounts.audits > 0,
         "{mounts:?}"
     );
@@ -290,6 +291,17 @@ fn growth_in_a_view_zeroes_no_mapping() {
     for seed in [44_200_041, 44_200_049] {
         let report = sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
         assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
+    }
+}
+
+/// In the first world another mount cuts a file during a cached write, whose page a starved caller then waits for. In the second
+/// a read yields its turn again and again while an unseen writer is starved.
+#[test]
+fn cached_writes_show_no_zeros_and_fail_no_read() {
+    let variant = Variant { is_overloaded: true, ..Variant::default() };
+    for seed in [9_100_157, 9_100_167] {
+        let report = sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
+        assert_exercised(&report.counts, |name| name == "ReadsEndWithTheFile");
     }
 }
 

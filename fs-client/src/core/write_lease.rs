@@ -289,9 +289,11 @@ impl WriteLease {
         self.deferred.committed >= writes
     }
 
-    /// Whether the lease is exclusive and unused, and all writes are committed.
+    /// Whether the lease is exclusive and no write uses it, and all writes are committed.
     pub(crate) fn is_settled(&self) -> bool {
-        self.mode == WriteMode::Exclusive && self.users.is_empty() && self.is_committed(self.deferred.written)
+        self.mode == WriteMode::Exclusive
+            && self.users.values().all(|(need, _)| *need == Need::Pages)
+            && self.is_committed(self.deferred.written)
     }
 
     pub(crate) fn recall(&mut self, recall: Recall) {

@@ -202,6 +202,14 @@ fn a_recall_waits_for_pages_and_lets_them_be_written() {
 }
 
 #[test]
+fn pages_do_not_keep_the_kernel_from_caching_attributes() {
+    let (mut rig, _) = Rig::exclusive(Need::Pages);
+    assert!(rig.lease.is_settled());
+    rig.enter(Need::Overwrite);
+    assert!(!rig.lease.is_settled());
+}
+
+#[test]
 fn a_failed_extension_does_not_wait_for_pages() {
     let (mut rig, pages) = Rig::exclusive(Need::Pages);
     rig.lease.discard();

@@ -79,7 +79,7 @@ impl ZabFs {
         // The kernel may be wrong about where an append goes.
         let end = if appends && !is_cached { u64::MAX } else { write.offset.saturating_add(length.into()) };
         let own = if is_cached {
-            let own = OwnChange::cached(self, &file.pages, write.offset..end);
+            let own = OwnChange::cached(self, &file.pages, write.offset..end).await;
             self.note_write_through(&file.pages, write.offset, &write.data);
             own
         } else {

@@ -82,6 +82,7 @@ impl FileHandle {
             (&pages.opened, true),
             (&pages.readable, self.flags & libc::O_ACCMODE != libc::O_WRONLY),
             (&pages.writers, self.open.may_write()),
+            (&pages.appenders, self.open.may_write() && self.flags & libc::O_APPEND != 0),
             (&pages.mappers, self.may_map()),
         ] {
             count.update(|count| count.strict_add_signed(step * i32::from(applies)));

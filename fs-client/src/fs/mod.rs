@@ -59,7 +59,7 @@ use handles::Handles;
 use kernel::Kernel;
 use kernel::fence::{Effect, Fence};
 use kernel::names::{Named, Names};
-use kernel::pages::{Flush, PageCache, WriteThrough};
+use kernel::pages::{ClosedFiles, Flush, PageCache, WriteThrough};
 pub(crate) use kernel::permissions::Right;
 use kernel::permissions::{reads_acl, sizing_of};
 use open::Opening;
@@ -177,6 +177,11 @@ impl ZabFs {
 
     pub(crate) fn set_write_through(&self, scope: WriteThroughScope) {
         self.pages.writes_through.set(scope);
+    }
+
+    /// Whether `write_through=always` would have saved many requests in the `interval` since the last call.
+    pub(crate) fn suggests_write_through(&self, interval: Duration) -> bool {
+        self.pages.advice.is_due(interval)
     }
 
     pub(crate) fn set_behavior(&self, behavior: Behavior) {
@@ -411,7 +416,8 @@ impl ZabFs {
                     if flags as i32 & libc::O_DIRECT == 0 { Caching::Fill } else { Caching::Bypass };
                 match lock_owner {
                     Some(_) => {
-                        Box::pin(self.read(node, handle, offset, size, caching)).await.map(Reply::DataParts)
+                        let reading = Box::pin(self.read(node, handle, offset, size, caching));
+                        self.pages.advice.count(self, (handle, size), reading).await.map(Reply::DataParts)
                     }
                     // The kernel names one unless it reads for its page cache.
                     None => Box::pin(self.read_pages(request, handle, offset, size, &interrupt)).await,
@@ -425,22 +431,28 @@ impl ZabFs {
                 // The kernel has locked the pages of a cached descriptor's write, and fills them itself.
                 let file = self.handles.file(write.handle).ok();
                 let is_direct = !file.as_ref().is_some_and(|file| file.is_cached.get());
-                let is_in_view = file.is_some_and(|file| file.is_in_view());
-                if let Some(offset) = offset.filter(|_| !is_direct) {
-                    let size = offset.saturating_add(write.data.len() as u64);
+                let is_in_view = file.as_ref().is_some_and(|file| file.is_in_view());
+                let size = write.offset.saturating_add(write.data.len() as u64);
+                let cached = file.as_ref().filter(|_| offset.is_some() && !is_direct);
+                let _running = cached.map(|file| file.pages.begin_cached_write(size));
+                if cached.is_some() {
                     Box::pin(self.admit_size(node, size, &interrupt)).await?;
                 }
                 let (end, writing) =
                     (end.filter(|_| through.is_none()), Box::pin(self.write(node, write, &interrupt)));
                 let reply = match through {
-                    Some(through) => Box::pin(through.run(writing, &interrupt)).await?,
+                    Some(through) => Box::pin(through.run(writing, (request.pid, &interrupt))).await?,
                     None => writing.await?,
                 };
                 if let Some(end) = end {
                     Box::pin(self.correct_append(request, end)).await;
                 }
-                if let Some(growth) = growth.as_ref().filter(|_| is_direct) {
-                    Box::pin(growth.await_turn(&interrupt)).await;
+                match &growth {
+                    Some(growth) if is_direct => Box::pin(growth.await_turn(&interrupt)).await,
+                    Some(growth) if self.pages.writes_through.get() == WriteThroughScope::All => {
+                        growth.skip_turn()
+                    }
+                    _ => {}
                 }
                 // Otherwise the size that rises, if any, is not this node's.
                 if let Some(offset) = offset.filter(|_| !is_in_view && !interrupt.is_abandoned()) {
@@ -558,6 +570,7 @@ impl Filesystem for ZabFs {
                 self.names.twins.forget(node);
             }
         } else if self.names.lending.forget(node, lookups) {
+            ClosedFiles(self).forget(InodeId(node));
             self.sizes().forget(node);
             self.names.vanished.forget(InodeId(node));
             self.names.moves.forget(InodeId(node));
@@ -565,6 +578,10 @@ impl Filesystem for ZabFs {
                 self.meta.forget_nameless(InodeId(node));
             }
         }
+    }
+
+    fn retrieved(&self, unique: u64, bytes: &[u8]) {
+        self.kernel.note_retrieved(unique, bytes);
     }
 
     async fn unmounting(self: Rc<Self>) {

@@ -1,7 +1,7 @@
 //! Opening, creating and closing.
 
 use super::handles::{DirectoryHandle, FileHandle, Handle};
-use super::kernel::pages::{FilePages, WHOLE_FILE, WriteThrough};
+use super::kernel::pages::{ClosedFiles, FilePages, WHOLE_FILE, WriteThrough};
 use super::kernel::permissions::{Need, Right};
 use super::{Answer, WriteThroughScope, ZabFs};
 use crate::engine::{Change, NewInode, OpenFile, OpenMode, Release};
@@ -104,7 +104,16 @@ impl ZabFs {
             self.sizes().note_cut(node, 0);
         }
         let keeps_mapped = !truncates && self.may_be_mapped(file.inode());
-        let mut opened = self.register(opening, file.clone());
+        let (mut opened, was_closed) = self.register(opening, file.clone());
+        if was_closed {
+            ClosedFiles::admit_stores(self, &self.pages.get(file.inode())).await;
+        }
+        if let Some(pages) =
+            self.pages.find(file.inode()).filter(|pages| truncates && pages.readers.get() > 0)
+        {
+            // The kernel cuts the file without its lock, so nothing else shows that earlier writers have woken.
+            self.outwait_forced(&pages).await;
+        }
         if opened.flags & fopen::KEEP_CACHE == 0 && !opening.has(libc::O_DIRECT) {
             self.engine.contents.expect_read(&file);
         }
@@ -113,7 +122,7 @@ impl ZabFs {
         {
             opened.flags &= !fopen::KEEP_CACHE;
         }
-        if keeps_mapped && self.may_be_mapped(file.inode()) {
+        if (keeps_mapped || was_closed && !truncates) && self.may_be_mapped(file.inode()) {
             opened.flags |= fopen::KEEP_CACHE;
             // The kernel drops them when a direct descriptor is mapped.
             if opened.flags & fopen::DIRECT_IO == 0 {
@@ -156,7 +165,7 @@ impl ZabFs {
                     self.note_creation(opening.request, &attr);
                     return Ok(Reply::Created(
                         self.made(attr, Some((parent, &name))),
-                        self.register(opening, file),
+                        self.register(opening, file).0,
                     ));
                 }
                 Err(Errno::EEXIST) if !opening.has(libc::O_EXCL) => {}
@@ -216,11 +225,16 @@ impl ZabFs {
         let (change, parent) = (self.engine.begin(opening.caller)?, self.inode(opening.request.node));
         let (new, writes) = (opening.new_file(mode), opening.mode().writes);
         let (attr, file) = self.engine.namespace.create_unnamed(change, parent, new, writes).await?;
-        Ok(Reply::Created(self.made(attr, None), self.register(opening, file)))
+        Ok(Reply::Created(self.made(attr, None), self.register(opening, file).0))
     }
 
-    /// Lists an open file, and chooses how the kernel caches it.
-    fn register(self: &Rc<Self>, Opening { request, flags, .. }: Opening, open: Rc<OpenFile>) -> Opened {
+    /// Lists an open file, and chooses how the kernel caches it. The flag says that it may keep the pages of a
+    /// [closed file](ClosedFiles).
+    fn register(
+        self: &Rc<Self>,
+        Opening { request, flags, .. }: Opening,
+        open: Rc<OpenFile>,
+    ) -> (Opened, bool) {
         let (number, node) = (open.number(), self.pages.get(open.inode()));
         let usage = self.pages.usages.of(node.inode);
         if !node.sharing.is_shared_memory() {
@@ -238,10 +252,11 @@ impl ZabFs {
         file.is_cached.set(is_cached);
         file.opened_at_fill.set(self.fill_clock());
         let flags = if is_cached { 0 } else { self.page_cache_flags(&file).unwrap_or(FILE_FLAGS) };
-        file.reads_pages.set(flags & fopen::DIRECT_IO == 0);
+        file.reads_pages.set(flags & fopen::DIRECT_IO == 0 && file.flags & libc::O_ACCMODE != libc::O_WRONLY);
         file.count_reader();
+        let was_closed = ClosedFiles(self).note_open(&file);
         self.handles.insert(number, Handle::File(file));
-        Opened { handle: number, flags }
+        (Opened { handle: number, flags }, was_closed)
     }
 
     /// The flags of a read-only descriptor, if it uses the page cache.
@@ -311,6 +326,7 @@ impl ZabFs {
         }
         file.reads_pages.set(false);
         file.count_reader();
+        ClosedFiles(self).note_release(&file);
         self.release_pages(&file.pages);
         file.view_pages
             .get()
@@ -348,7 +364,7 @@ impl ZabFs {
         }
         pages.write_backs.settle(WHOLE_FILE).await;
         if let Ok(file) = file {
-            self.engine.files.flush(&file.open).await?;
+            self.engine.files.flush(&file.open).await.inspect_err(|_| pages.retention.note_failure())?;
         }
         Ok(Reply::Done)
     }

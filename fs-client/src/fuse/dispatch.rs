@@ -207,7 +207,12 @@ impl<F: Filesystem> Dispatcher<F> {
     /// Starts what was received, and gives the buffer back unless the request keeps it.
     fn receive(&self, buffer: Buffer, length: usize) -> Option<Buffer> {
         let opcode = parse::opcode_of(buffer.received(length));
-        if opcode == opcode::WRITE && length >= LEND_SIZE_MIN {
+        if opcode == opcode::NOTIFY_REPLY
+            && let Some((unique, bytes)) = parse::retrieved(buffer.received(length))
+        {
+            self.shared.filesystem.retrieved(unique, bytes);
+            Some(buffer)
+        } else if opcode == opcode::WRITE && length >= LEND_SIZE_MIN {
             match self.buffers.lend(buffer, length) {
                 Ok(message) => {
                     self.start(

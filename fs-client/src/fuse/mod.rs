@@ -94,6 +94,9 @@ pub trait Filesystem: 'static {
     /// The reply of the operation that ended last has just been written or discarded. Called inline, must not block.
     fn replied(&self) {}
 
+    /// The kernel has sent the cached bytes that the notification `unique` asked for. Called inline, must not block.
+    fn retrieved(&self, _unique: u64, _bytes: &[u8]) {}
+
     /// A `fuseblk` mount is being unmounted, and umount(2) waits for this.
     fn unmounting(self: Rc<Self>) -> impl Future<Output = ()> + 'static {
         std::future::ready(())

@@ -59,6 +59,16 @@ impl Notifier {
         self.send(&store(node, offset, data))
     }
 
+    /// Asks for the cached bytes of a range, which come in a NOTIFY_REPLY with the number `unique`; never blocks.
+    pub(crate) fn retrieve(&self, unique: u64, node: u64, offset: u64, size: u32) -> io::Result<Known> {
+        const RETRIEVE: i32 = 5;
+        let mut writer = Writer::notification(RETRIEVE);
+        [unique, node, offset].into_iter().for_each(|field| writer.u64(field));
+        writer.u32(size);
+        writer.u32(0);
+        self.send(&writer.finish(Vec::new()))
+    }
+
     /// Says that a polled file may have become ready.
     pub fn poll_wakeup(&self, poll_handle: u64) -> io::Result<()> {
         let mut writer = Writer::notification(notify::POLL);

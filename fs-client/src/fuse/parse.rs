@@ -104,6 +104,12 @@ pub fn opcode_of(message: &[u8]) -> u32 {
     message.get(4..8).and_then(|b| b.try_into().ok()).map_or(0, u32::from_ne_bytes)
 }
 
+/// The number and the bytes of a NOTIFY_REPLY, whose head is as long as that of a WRITE.
+pub(super) fn retrieved(message: &[u8]) -> Option<(u64, &[u8])> {
+    let head = Head::read(&mut Reader { bytes: message, at: 0, end: message.len() }).ok()?;
+    Some((head.request.unique, message.get(WRITE_HEAD_SIZE..)?))
+}
+
 /// Understands one request. `payload` makes an owned value of a range of `message`: a copy, or a slice of the
 /// buffer that holds it. `setxattr_ext`: that capability was negotiated, so SETXATTR has 8 bytes more.
 pub fn parse(

@@ -10,7 +10,7 @@ use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
 use protocol::monitor::{Activity, Overview, Query, Reply, Request};
 use protocol::transport::Endpoint;
 use protocol::version::{self, Versions};
-use protocol::{Timestamp, cold};
+use protocol::{SessionId, Timestamp, cold};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -127,6 +127,17 @@ impl Monitor {
         }
     }
 
+    /// The mounts that suggest `write_through=always`. There are none if the leader of the last overview is too old to tell.
+    pub async fn write_through_suggestions(&mut self, limit: Duration) -> Result<Vec<SessionId>, String> {
+        if self.leader.as_ref().is_none_or(|link| link.version() < version::CACHED_WRITERS) {
+            return Ok(Vec::new());
+        }
+        match self.ask_leader_since(version::CACHED_WRITERS, Request::WriteThroughSuggestions, limit).await? {
+            Reply::WriteThroughSuggestions(sessions) => Ok(sessions),
+            _ => Err(WRONG_KIND.to_owned()),
+        }
+    }
+
     /// The erasure-coded and compressed data. There is none if the leader is too old to have any.
     pub async fn cold_status(&mut self, limit: Duration) -> Result<cold::Status, String> {
         match self.cold(cold::Request::Status, limit).await? {
@@ -233,10 +244,13 @@ async fn ask(link: &SessionLink, call: &Call) -> Result<Response, String> {
 
 impl MetaClient {
     /// Sends the leader a report, once. The next one replaces it anyway.
-    pub(crate) async fn report(&self, activity: Activity) {
+    pub(crate) async fn report(&self, activity: Activity, suggests_write_through: bool) {
         let Some(link) = self.attachment.borrow().as_ref().map(|attachment| attachment.link.clone()) else {
             return;
         };
         let _ = link.call(&call::Request::Monitor(Request::Report(activity)).into()).await;
+        if suggests_write_through && link.version() >= version::CACHED_WRITERS {
+            let _ = link.call(&call::Request::Monitor(Request::SuggestWriteThrough).into()).await;
+        }
     }
 }

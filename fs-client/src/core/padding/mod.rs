@@ -53,12 +53,22 @@ struct Reader {
     called: Moment,
 }
 
+/// Who may have zeroed a page while another thread had the inode's lock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Zeroers {
+    #[default]
+    Nobody,
+    Thread(u32),
+    Unknown,
+}
+
 /// The padding of one file.
 #[derive(Debug, Default)]
 pub(crate) struct Padding {
     now: Moment,
     /// Offsets from which a page may have false zeros, and when that last came about.
     starts: BTreeMap<u64, Moment>,
+    zeroers: Zeroers,
     /// While the mount lowers the kernel's size: a size that the kernel had after this moment.
     lowering: Option<(u64, Moment)>,
     /// The fills that are not answered.
@@ -78,6 +88,29 @@ impl Padding {
 
     /// A page may have zeros from `start` on.
     pub(crate) fn note(&mut self, start: u64) {
+        self.zeroers = Zeroers::Unknown;
+        self.add(start);
+    }
+
+    /// The thread, 0 if it is unseen, may zero a page from `start` on.
+    pub(crate) fn note_zeroer(&mut self, start: u64, thread: u32, sizing: Sizing) {
+        self.zeroers = match self.zeroers {
+            zeroers if sizing == Sizing::Sets => zeroers,
+            Zeroers::Nobody if thread != 0 => Zeroers::Thread(thread),
+            Zeroers::Thread(earlier) if earlier == thread => Zeroers::Thread(thread),
+            _ => Zeroers::Unknown,
+        };
+        self.add(start);
+    }
+
+    /// A write of this thread, which has the inode's lock, makes the file's first pages. Earlier zeroers have found none.
+    pub(crate) fn note_first_pages(&mut self, thread: u32) {
+        if [Zeroers::Nobody, Zeroers::Thread(thread)].contains(&self.zeroers) {
+            self.starts.clear();
+        }
+    }
+
+    fn add(&mut self, start: u64) {
         let now = self.mark();
         self.starts.insert(start, now);
         if self.starts.len() > STARTS_MAX
@@ -120,10 +153,10 @@ impl Padding {
         self.filled = Some(before.start.min(bytes.start)..before.end.max(bytes.end));
     }
 
-    /// A write through the page cache has taken effect. Returns whether a fill may have read its bytes since the last one.
+    /// A write through the page cache has taken effect. Returns whether a fill that has ended since the last one may have read
+    /// its bytes.
     pub(crate) fn take_fills(&mut self, bytes: &Range<u64>) -> bool {
         self.filled.take().is_some_and(|filled| filled.start < bytes.end && bytes.start < filled.end)
-            || self.is_filling(bytes.clone())
     }
 
     /// Whether a fill has locked a page with some of these bytes.
@@ -199,6 +232,19 @@ mod tests {
         assert_eq!([padding.below(50), padding.below(51)], [None, Some(50)]);
         padding.cleared(0, begun);
         assert_eq!([padding.below(110), padding.below(120)], [None, Some(110)]);
+    }
+
+    #[test]
+    fn first_pages_have_no_padding_unless_another_thread_may_zero_them() {
+        let is_padded = |thread, sizing| {
+            let mut padding = Padding::default();
+            padding.note_zeroer(0, 7, Sizing::Creates);
+            padding.note_zeroer(0, thread, sizing);
+            padding.note_first_pages(7);
+            padding.below(1).is_some()
+        };
+        assert_eq!([7, 8, 0].map(|thread| is_padded(thread, Sizing::Offers)), [false, true, true]);
+        assert!(!is_padded(8, Sizing::Sets));
     }
 
     #[test]

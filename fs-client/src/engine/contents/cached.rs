@@ -44,6 +44,10 @@ impl CachedRead<'_> {
 
     fn hit(self) -> Option<Vec<Bytes>> {
         let Self { contents, node, offset, size, .. } = self;
+        // Looking would have later writes fill the cache.
+        if self.caching == Caching::Use && !contents.data.blocks().has_blocks(node.inode) {
+            return None;
+        }
         let view = node.view().filter(|view| view.layout == Layout::Chunks)?;
         let range = offset..offset.saturating_add(size.into());
         let is_current = contents.is_leased(node, &view) || contents.files.is_surely_held(node, &view);

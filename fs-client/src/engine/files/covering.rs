@@ -28,6 +28,16 @@ impl Files {
         is_cached
     }
 
+    /// The front end caches what is written to the file, so that does not start to fill its blocks.
+    pub(crate) fn spare_blocks(&self, inode: InodeId) {
+        self.nodes.find(inode).inspect(|node| node.is_upload.set(true));
+    }
+
+    /// Changes whenever bytes that this session has written may have been lost.
+    pub(crate) fn mishaps(&self) -> u64 {
+        self.losses().wrapping_add(self.data.upsets())
+    }
+
     pub(crate) fn block_bytes(&self) -> usize {
         self.data.blocks().bytes()
     }

@@ -251,6 +251,13 @@ impl Files {
         Some(self.size(inode, view.attr.size))
     }
 
+    /// The file's size, if a lease tells it.
+    pub(crate) fn leased_size(&self, inode: InodeId) -> Option<u64> {
+        let view =
+            self.nodes.find(inode)?.view().filter(|view| self.meta.is_view_leased(inode, view.data_revision));
+        self.held_size(inode).or(view.map(|view| self.size(inode, view.attr.size)))
+    }
+
     /// The data is being synced. A program that calls `stat` between syncs will again: the commit is on its way by then.
     pub(super) fn settle_ahead(&self, node: &Node) {
         if node.lease.is_observed.take() {

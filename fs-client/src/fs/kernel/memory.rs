@@ -41,14 +41,17 @@ impl ZabFs {
         let code_kib = code.and_then(|text| text.trim_end_matches(" kB").parse::<usize>().ok());
         let budget = share(half, code_kib.unwrap_or(0) << 10);
         // Nearly every page of such a mount could be mapped, and few are.
-        if self.pages.writes_through.get() == WriteThroughScope::All {
+        let counts_baselines = self.pages.writes_through.get() == WriteThroughScope::All;
+        if counts_baselines {
             self.pages.limit_baselines(budget / 4);
         }
         let (mut next, mut can_prune) = (0, true);
         loop {
             sleep(CHECK_EVERY).await;
             let open = self.handles.count() * OPEN_BYTES + self.engine.files.inline_bytes();
-            self.meta.set_cache_bytes(budget.saturating_sub(self.known_bytes() + open).max(budget / 8));
+            let baselines = if counts_baselines { self.pages.baseline_bytes() } else { 0 };
+            let taken = self.known_bytes() + open + baselines;
+            self.meta.set_cache_bytes(budget.saturating_sub(taken).max(budget / 8));
             let mut rounds = self.names.lending.count().div_ceil(PRUNED_AT_ONCE) + 1;
             while can_prune && self.known_bytes() > budget / 2 {
                 if rounds == 0 {

@@ -29,17 +29,22 @@ use crate::fuse::notify::Known;
 use crate::fuse::{Mount, Notifier, mountinfo};
 use crate::self_calls::SelfCalls;
 use crate::simulation;
-use std::cell::{Cell, OnceCell};
+use bytes::Bytes;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::timeout;
 
 /// A kernel that sends requests without a pause for so long has handed over those that were queued at the start.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// The kernel queues retrieved bytes at once, so only a broken connection takes this long.
+const RETRIEVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Empty until the file system is mounted.
 #[derive(Default)]
@@ -51,6 +56,9 @@ pub(crate) struct Kernel {
     pub(crate) self_calls: SelfCalls,
     ignores_permissions: Cell<bool>,
     limitations: Cell<Limitations>,
+    /// The questions for cached bytes that are not answered, and the number of the last one.
+    retrievals: RefCell<BTreeMap<u64, oneshot::Sender<Bytes>>>,
+    last_retrieval: Cell<u64>,
     pub(in crate::fs) permissions: permissions::KernelPermissions,
 }
 
@@ -100,6 +108,27 @@ impl Kernel {
         }
         let length = if range.end > i64::MAX as u64 { 0 } else { range.end - range.start };
         self.notify_blocking(move |notifier| notifier.inval_inode(node, range.start, length)).await.map(drop)
+    }
+
+    /// What the node's pages have in `range`, up to the first that is not cached. It waits for no page.
+    pub(in crate::fs) async fn retrieve(&self, node: u64, range: Range<u64>) -> Option<Bytes> {
+        if let Some(model) = self.model.get() {
+            return Some(model.retrieve(node, range));
+        }
+        self.last_retrieval.update(|last| last + 2);
+        let (unique, (sender, bytes)) = (self.last_retrieval.get(), oneshot::channel());
+        let size = u32::try_from(range.end - range.start).ok()?;
+        self.notifier.get()?.retrieve(unique, node, range.start, size).ok().filter(|it| *it == Known::Yes)?;
+        self.retrievals.borrow_mut().insert(unique, sender);
+        let bytes = timeout(RETRIEVE_TIMEOUT, bytes).await;
+        self.retrievals.borrow_mut().remove(&unique);
+        bytes.ok()?.ok()
+    }
+
+    pub(in crate::fs) fn note_retrieved(&self, unique: u64, bytes: &[u8]) {
+        if let Some(asker) = self.retrievals.borrow_mut().remove(&unique) {
+            let _ = asker.send(Bytes::copy_from_slice(bytes));
+        }
     }
 
     /// Has the kernel drop the node's attributes; never blocks. It fails only when the mount is gone, and with it the cache.

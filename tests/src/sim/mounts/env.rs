@@ -49,6 +49,8 @@ pub struct MountCounts {
     pub raised: u64,
     /// Self-calls that put an mtime in place.
     pub placed_mtimes: u64,
+    /// Writable descriptors that found the pages of a closed file.
+    pub kept_closed_pages: u64,
     /// Sessions of running mounts that were evicted.
     pub evictions: u64,
     /// Calls of the client library.
@@ -75,6 +77,7 @@ impl MountCounts {
         self.lowered += other.lowered;
         self.raised += other.raised;
         self.placed_mtimes += other.placed_mtimes;
+        self.kept_closed_pages += other.kept_closed_pages;
         self.evictions += other.evictions;
         self.library_calls += other.library_calls;
         self.dropped_futures += other.dropped_futures;

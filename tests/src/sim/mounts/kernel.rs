@@ -525,6 +525,10 @@ impl simulation::Kernel for Notifier {
         })
     }
 
+    fn retrieve(&self, node: u64, range: Range<u64>) -> bytes::Bytes {
+        self.0.inode(node).map(|inode| inode.retrieve(range)).unwrap_or_default()
+    }
+
     fn correct_size(
         &self,
         node: u64,

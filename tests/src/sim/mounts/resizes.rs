@@ -225,6 +225,7 @@ impl Log {
 
     async fn follow(&self, process: &Process, file: &File) -> Result<(), Errno> {
         let Process { env, kernel, caller, .. } = process;
+        let mut hurried = 0_u32;
         while !self.is_finished.get() {
             let settled = self.settled.get();
             let words = match kernel.pread(*caller, file, 0, (WORDS_MAX + WRITES_MAX) * WORD).await {
@@ -239,7 +240,11 @@ impl Log {
                 process.fail(Invariant::ReadsEndWithTheFile, &details);
             }
             env.exercise(Invariant::ReadsEndWithTheFile, !file.is_direct && sizes.len() > 1);
-            process.sleep(1 + env.below(self.pause_ms)).await;
+            // A run of reads ends the mount's watch.
+            hurried = if hurried == 0 && env.chance(20) { 70 } else { hurried.max(1) - 1 };
+            if hurried == 0 {
+                process.sleep(1 + env.below(self.pause_ms)).await;
+            }
         }
         Ok(())
     }

@@ -612,6 +612,10 @@ impl Kernel {
             };
             if opened.flags & fopen::KEEP_CACHE == 0 {
                 dentry.inode.drop_pages(0..u64::MAX).await;
+            } else if flags == libc::O_RDWR
+                && self.scheduler.descriptors.borrow().values().all(|(node, _)| *node != dentry.inode.node)
+            {
+                self.env.counts.borrow_mut().kept_closed_pages += 1;
             }
             self.scheduler.descriptors.borrow_mut().insert(opened.handle, (dentry.inode.node, caller.pid));
             Ok(self.opened(dentry, opened, flags))

@@ -1,14 +1,18 @@
 //! `-o write_through`: the kernel's cached writes, and a counter that two mounts raise in turn while one reads it.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use fs_client::fuse::operation::Write;
 use fs_client::fuse::{Operation, Reply};
 use protocol::Errno;
+use protocol::map::INLINE_LIMIT_DEFAULT;
 
+use super::Losses;
 use super::invariant::Invariant;
-use super::kernel::{Caller, Kernel, PAGE, Stat};
+use super::kernel::{Caller, Inode, Kernel, PAGE, Page, Stat};
 use super::models::WORD;
 use super::process::Process;
 use super::syscalls::{File, Path};
@@ -18,6 +22,15 @@ use crate::sim::world::World;
 const COUNT_MAX: u64 = 16;
 /// The other mount writes the multiples of this.
 const FOREIGN_EVERY: u64 = 6;
+
+impl Inode {
+    /// `fuse_retrieve`, within one page.
+    pub(super) fn retrieve(&self, range: Range<u64>) -> Bytes {
+        let length = range.end.min(self.stat.get().size).saturating_sub(range.start) as usize;
+        let part = |page: &Page| page.borrow()[(range.start % PAGE) as usize..][..length].to_vec();
+        self.pages.borrow().get(&(range.start / PAGE)).map(part).unwrap_or_default().into()
+    }
+}
 
 impl Kernel {
     /// `fuse_perform_write`, within one page.
@@ -68,6 +81,8 @@ struct Counter {
     value: Cell<u64>,
     is_finished: Cell<bool>,
     pause_ms: u64,
+    /// Everybody closes the file between its calls.
+    is_reopened: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -86,12 +101,17 @@ impl World {
             value: Cell::new(0),
             is_finished: Cell::new(false),
             pause_ms: 2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms + 1,
+            is_reopened: self.mounts.env.chance(400),
         });
+        let is_inline = self.shape.losses != Some(Losses::OneBadMachine);
         let made = counter.clone();
         self.run_program(ids[1], async move |Process { kernel, caller, .. }| {
             kernel.mkdir(*caller, &made.path.directory).await?;
             let file = kernel.create(*caller, &made.path, 0o644).await?;
             kernel.write(*caller, &file, Some(0), filled(PAGE / WORD, 0)).await?;
+            if !is_inline {
+                kernel.write(*caller, &file, Some(INLINE_LIMIT_DEFAULT.into()), filled(1, 0)).await?;
+            }
             kernel.close(*caller, file).await;
             kernel.fsync_directory(*caller, &made.path.directory).await
         })?;
@@ -114,10 +134,14 @@ impl Counter {
         let (Process { kernel, caller, status, .. }, _active) = (&process, process.activate());
         let losses = status.losses();
         let work = async {
-            let file = kernel.open(*caller, &self.path, libc::O_RDWR).await?;
-            let result = self.count(&process, &file, part).await;
-            kernel.close(*caller, file).await;
-            result
+            while !self.is_over() {
+                let file = kernel.open(*caller, &self.path, libc::O_RDWR).await?;
+                let result = self.count(&process, &file, part).await;
+                kernel.close(*caller, file).await;
+                result?;
+                process.sleep(1 + process.env.below(8 * self.pause_ms)).await;
+            }
+            Ok(())
         };
         let result = work.await;
         self.is_finished.set(true);
@@ -126,9 +150,13 @@ impl Counter {
         }
     }
 
+    fn is_over(&self) -> bool {
+        self.is_finished.get() || self.value.get() >= COUNT_MAX
+    }
+
     async fn count(&self, process: &Process, file: &File, part: Part) -> Result<(), Errno> {
         let Process { env, kernel, caller, .. } = process;
-        while !self.is_finished.get() && self.value.get() < COUNT_MAX {
+        while !self.is_over() {
             let last = self.value.get();
             if part == Part::Reader {
                 // A run of reads has the mount put the mtime in place.
@@ -145,6 +173,9 @@ impl Counter {
             } else if (last + 1).is_multiple_of(FOREIGN_EVERY) == (part == Part::ForeignWriter) {
                 kernel.write(*caller, file, Some(0), filled(env.pick(&[1, PAGE / WORD]), last + 1)).await?;
                 self.value.set(last + 1);
+            }
+            if self.is_reopened {
+                break;
             }
             process.sleep(1 + env.below(self.pause_ms)).await;
         }

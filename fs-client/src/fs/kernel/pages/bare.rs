@@ -1,5 +1,5 @@
-//! Pages whose [baselines](super::baselines) were evicted. The pages themselves stay, so nothing that is [pinned](super::pins)
-//! is lost.
+//! Pages without [baselines](super::baselines). When those are evicted the pages stay, so nothing that is
+//! [pinned](super::pins) is lost. With `write_through=always` most pages never get one, because few are mapped.
 //!
 //! The servers have the bytes with which such a page was last clean, for as long as nobody changes them. So a bare page that is
 //! written back is compared with those, and whoever changes the file comes after that:
@@ -9,12 +9,13 @@
 //!
 //! The leader does not wait for a silent mount. Stores to a bare page that another mount changes then are lost, and reported.
 
-use super::baselines::BareRun;
-use super::{FilePages, Flush, PageCache};
+use super::baselines::{BareRun, Baselines};
+use super::{FilePages, Flush, PageCache, WriteThroughScope};
 use crate::data::WriteData;
 use crate::fs::ZabFs;
 use crate::fuse::Interrupt;
 use crate::fuse::mount::PAGE_BYTES;
+use bytes::Bytes;
 use protocol::lease::HORIZON_MS;
 use protocol::{Errno, InodeId};
 use std::cell::{Cell, RefCell};
@@ -26,6 +27,8 @@ use tokio::time::timeout;
 
 /// Memory for the baselines of one mount, unless it has `write_through=always`.
 const BASELINE_BYTES_MAX: usize = 224 << 20;
+/// So many of a file's first bytes get baselines in any case. A small mapping then never depends on checksums.
+const COPIED_BYTES_MIN: u64 = 4 << 20;
 /// What one step of an eviction looks at, and how many steps one fill pays for.
 const STEP_BYTES: usize = 1 << 20;
 const STEPS_MAX: usize = 16;
@@ -35,9 +38,11 @@ const STEPS_MAX: usize = 16;
 pub(super) struct BarePages {
     /// The file's count of fills at the last eviction.
     evicted_at_fill: Cell<u64>,
+    /// The bytes that were put into its pages.
+    cached_bytes: Cell<u64>,
     /// The ranges of this mount's [`OwnChange`]s.
     changing: RefCell<Vec<Range<u64>>>,
-    /// The running write has changed a part of a bare page, which must be dropped.
+    /// The running write has changed a part of a page that is still bare, which must be dropped.
     pub(super) lacks_checksum: Cell<bool>,
     comparisons: Cell<u32>,
     compared: Notify,
@@ -65,6 +70,44 @@ impl PageCache {
     /// Sets the memory for baselines.
     pub(in crate::fs) fn limit_baselines(&self, bytes: usize) {
         self.baseline_bytes_max.set(Some(bytes));
+    }
+
+    pub(in crate::fs) fn baseline_bytes(&self) -> usize {
+        self.mappings.baselines.borrow().all_bytes()
+    }
+
+    /// Counts new pages in `range`. Returns whether they stay bare: the file is large, no mapping has stored into it, and no other
+    /// mount has changed it.
+    fn stay_bare(&self, node: &FilePages, range: &Range<u64>) -> bool {
+        node.bare.cached_bytes.update(|bytes| bytes.saturating_add(range.end - range.start));
+        let is_needless = self.writes_through.get() == WriteThroughScope::All
+            && node.bare.cached_bytes.get() > COPIED_BYTES_MIN
+            && node.write_backs.begun() == 0
+            && node.cached_pages.recalls() == 0
+            && node.cached_pages.are_leased()
+            && node.readers.get() + u32::from(node.retention.is_closed()) > 0
+            && !node.is_changing(range);
+        if is_needless {
+            node.bare.evicted_at_fill.set(node.cached_pages.fills());
+        }
+        is_needless
+    }
+
+    /// The kernel gets `parts` for `length` bytes of its pages.
+    pub(super) fn record_fill(&self, node: &FilePages, offset: u64, length: u32, parts: &[Bytes]) {
+        let fill = match self.stay_bare(node, &(offset..offset.saturating_add(length.into()))) {
+            true => Baselines::fill_bare,
+            false => Baselines::fill,
+        };
+        fill(&mut self.mappings.baselines.borrow_mut(), node.inode, offset, length as usize, parts);
+        self.evict_baselines();
+    }
+
+    /// A write of whole pages through the page cache has taken effect, so the servers' bytes can stand in for its baselines.
+    pub(super) fn evict_needless(&self, node: &FilePages, range: &Range<u64>) {
+        if self.stay_bare(node, range) {
+            self.mappings.baselines.borrow_mut().evict(node.inode, range, u64::MAX);
+        }
     }
 
     /// Brings the baselines towards their limit.
@@ -150,8 +193,24 @@ pub(in crate::fs) struct OwnChange<'a> {
 }
 
 impl<'a> OwnChange<'a> {
-    /// One that the kernel has made in its pages too.
-    pub(in crate::fs) fn cached(fs: &'a Rc<ZabFs>, node: &'a Rc<FilePages>, range: Range<u64>) -> Self {
+    /// One that the kernel has made in its pages too. A bare page that it changes in part gets its baseline back, because no
+    /// new checksum can be computed without the other bytes.
+    pub(in crate::fs) async fn cached(fs: &'a Rc<ZabFs>, node: &'a Rc<FilePages>, range: Range<u64>) -> Self {
+        let (change, page) = (Self::begin(fs, node, range), PAGE_BYTES as u64);
+        let baselines = &fs.pages.mappings.baselines;
+        for edge in [change.range.start, change.range.end].into_iter().filter(|at| !at.is_multiple_of(page)) {
+            let start = edge / page * page;
+            if baselines.borrow().is_bare(node.inode, start)
+                && let Ok(stored) =
+                    Box::pin(fs.engine.contents.read_inode(node.inode, start, page as u32)).await
+            {
+                baselines.borrow_mut().restore(node.inode, start, stored.concat().into());
+            }
+        }
+        change
+    }
+
+    fn begin(fs: &'a Rc<ZabFs>, node: &'a Rc<FilePages>, range: Range<u64>) -> Self {
         node.bare.changing.borrow_mut().push(range.clone());
         Self { fs, node, end: range.end, range }
     }
@@ -163,7 +222,7 @@ impl<'a> OwnChange<'a> {
         range: Range<u64>,
         caller: &Interrupt,
     ) -> Self {
-        let change = Self::cached(fs, node, range);
+        let change = Self::begin(fs, node, range);
         if node.has_bare_pages() {
             let dropping = async {
                 let _ = fs.invalidate(node.clone(), change.range.clone()).await;

@@ -14,6 +14,7 @@ use crate::callers;
 use crate::core::padding::{Handover, Sizing};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
+use crate::os;
 use protocol::{Attr, Errno, FileKind, mutant};
 use std::rc::Rc;
 use std::time::Duration;
@@ -89,9 +90,14 @@ impl ZabFs {
         }
         if is_tended || self.may_hide(request, &attr, asker) {
             let node = self.pages.get(attr.inode);
+            let until = os::boottime() + PROOF_TIMEOUT;
             let agreed = loop {
                 match Box::pin(self.agree_on_size(request, &node, attr, asker)).await {
                     Err(Errno::EAGAIN) if asker == Asker::Stat => attr = self.stat(request).await?,
+                    // It has yielded its turn, perhaps.
+                    Err(Errno::EINTR) if os::boottime() < until => {
+                        attr = self.stat_through(request, handle).await?;
+                    }
                     agreed => break agreed,
                 }
             };
@@ -110,6 +116,7 @@ impl ZabFs {
             }
             if reads {
                 self.note_reading(&node, request.pid);
+                node.turns().note_read(self.has_size(request.node, attr.size));
             }
         }
         if may_wait && self.is_racing(&attr) || is_correction && !self.overtaken_by(&attr).is_empty() {
@@ -117,7 +124,7 @@ impl ZabFs {
         } else {
             self.note_offer(request.pid, &attr);
         }
-        if reads {
+        if !callers::is_own(request.pid) {
             Mtimes::note_question(self, &attr);
         }
         Ok(attr)
@@ -186,7 +193,12 @@ impl ZabFs {
         }
         let (_turn, mut is_old) = match node.grace.turn.try_lock() {
             Ok(turn) => (turn, false),
-            Err(_) => (node.grace.turn.lock().await, true),
+            Err(_) => {
+                node.grace.queued.update(|count| count + 1);
+                let turn = node.grace.turn.lock().await;
+                node.grace.queued.update(|count| count - 1);
+                (turn, true)
+            }
         };
         if is_unseen && node.cached_pages.correction.try_lock().is_err() {
             // Discarding this answer would discard the correction's too.
@@ -196,10 +208,12 @@ impl ZabFs {
         if reads || self.untaken_end(id) > attr.size {
             is_old |= self.outwait_writers(node, attr.size).await;
         }
+        // A write that is answered from now on may simply be later than the attributes.
+        let earlier_end = self.unproven_end(node);
         if is_old {
             attr = self.stat(request).await?;
         }
-        if self.unproven_end(node).is_some_and(|end| end > attr.size) && node.is_guarded() {
+        if self.unproven_end(node).min(earlier_end).is_some_and(|end| end > attr.size) && node.is_guarded() {
             return Err(node.openers.refusal());
         }
         self.sizes().note_writes_taken(id);
@@ -304,7 +318,11 @@ impl ZabFs {
             if is_patient && round > 0 {
                 node.turns().contest();
             }
-            self.outwait_forced(node).await;
+            if asker != Asker::Read {
+                self.outwait_forced(node).await;
+            } else if !self.outwait_forced_in_turn(node).await {
+                return Err(node.openers.refusal());
+            }
             let attr = self.stat(request).await?;
             if attr.size < size {
                 (size, cut) = (attr.size, Some(attr));

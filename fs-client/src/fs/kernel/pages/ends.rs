@@ -46,9 +46,7 @@ impl ZabFs {
             node.cached_pages.unleased.set(node.cached_pages.fills());
         }
         let parts = self.read_to_fill((request, caller), &node, (handle, offset, size)).await;
-        if node.opened.get() == 0 {
-            self.meta.forget_pages(node.inode);
-        }
+        self.forget_unused_pages(&node);
         let parts = parts?;
         // Otherwise the kernel never gets these bytes, and may have newer ones by now.
         if !caller.is_abandoned() {
@@ -98,7 +96,7 @@ impl ZabFs {
             Ok(parts)
         };
         // One at a time: during a correction, `size_max` says nothing.
-        let mut correcting = None;
+        let (mut correcting, mut last_end) = (None, None);
         for round in 0..CORRECTIONS_MAX {
             let filling = self.note_filler(request);
             let parts = self.read_after_cuts(node, (handle, offset, size)).await?;
@@ -114,18 +112,17 @@ impl ZabFs {
             if correcting.is_none() {
                 correcting = Some(node.cached_pages.correction.lock().await);
             }
+            // A write or an extension may be later than the read.
+            let is_moving = last_end.replace(end) != Some(end) && round < CORRECTIONS_MAX / 2;
+            if is_moving && (self.untaken_end(id) > end || !node.turns().may_pad(end)) {
+                continue;
+            }
             if !may_exceed(end) || caller.is_abandoned() {
                 return padded(parts, end, false).await;
             }
-            if self.untaken_end(id) > end {
-                // The write may be later than the read.
-                if round == 0 {
-                    continue;
-                }
-                // A writer that waits for these pages raises the size as soon as it has them.
-                if !self.outwait_growth(node, end).await {
-                    return padded(parts, end, true).await;
-                }
+            // A writer that waits for these pages raises the size as soon as it has them.
+            if self.untaken_end(id) > end && !self.outwait_growth(node, end).await {
+                return padded(parts, end, true).await;
             }
             let believed = self.lower_size(request, node, end, round).await;
             if believed.is_none() && self.reads_pages(handle) && !self.kernel.callers().sees(request.pid) {

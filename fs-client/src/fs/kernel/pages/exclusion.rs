@@ -6,7 +6,7 @@
 //! fault takes it again.
 
 use super::sharing::Usage;
-use super::{FilePages, Flush, WHOLE_FILE};
+use super::{FilePages, Flush, WHOLE_FILE, WriteThroughScope};
 use crate::fs::ZabFs;
 use std::cell::Cell;
 use std::pin::Pin;
@@ -155,10 +155,16 @@ impl Keeper {
 
     async fn give_way(&self) {
         let (fs, node, exclusion) = (&self.fs, &self.node, &self.node.exclusion);
-        if node.pinned.is_likely() && fs.is_current(node) {
+        // Few files of such a mount are mapped. One that has never had a store keeps its pages through another mount's `stat`.
+        let is_unmapped =
+            || fs.pages.writes_through.get() == WriteThroughScope::All && node.write_backs.begun() == 0;
+        let is_pinned = node.pinned.is_likely();
+        if (is_pinned || is_unmapped()) && fs.is_current(node) {
             exclusion.set(Stage::Paused);
             let _ = Flush::new(fs).start(node).await;
-        } else {
+            fs.settle_invalidated(node).await;
+        }
+        if exclusion.stage.get() != Stage::Paused || !(is_pinned || is_unmapped()) {
             exclusion.set(Stage::Ending);
             let _ = fs.drop_recalled_pages(node.clone()).await;
             exclusion.set(Stage::Draining);

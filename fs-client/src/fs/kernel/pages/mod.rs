@@ -39,7 +39,7 @@ pub(in crate::fs) use sizes::extension;
 pub(in crate::fs) use views::ViewMappings;
 pub(crate) use write_back::PATIENCE as PAGES_PATIENCE;
 pub(crate) use write_through::Scope as WriteThroughScope;
-pub(in crate::fs) use write_through::WriteThrough;
+pub(in crate::fs) use write_through::{ClosedFiles, WriteThrough};
 
 use crate::callers;
 use crate::core::padding::Sizes;
@@ -50,7 +50,7 @@ use baselines::{Baselines, Rollback};
 use bytes::Bytes;
 use protocol::InodeId;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
@@ -86,6 +86,9 @@ pub(in crate::fs) struct PageCache {
     baseline_bytes_max: Cell<Option<usize>>,
     /// When the log last named that option.
     advised_at: Cell<Option<Duration>>,
+    pub(in crate::fs) advice: write_through::Advice,
+    /// The [closed files](ClosedFiles) whose pages are kept, oldest first.
+    closed: RefCell<VecDeque<Rc<FilePages>>>,
     pub(in crate::fs) pins: pins::Pins,
     pub(in crate::fs) usages: sharing::Usages,
     pub(in crate::fs) truncations: resizes::Truncations,
@@ -109,10 +112,12 @@ impl PageCache {
 #[derive(Default)]
 pub(crate) struct FilePages {
     pub(in crate::fs) inode: InodeId,
-    /// The kernel's descriptors: all, those that may read, that may write, and through which the file can be mapped for writing.
+    /// The kernel's descriptors: all, those that may read, that may write, that append, and through which the file can be mapped
+    /// for writing.
     pub(in crate::fs) opened: Cell<u32>,
     pub(in crate::fs) readable: Cell<u32>,
     pub(in crate::fs) writers: Cell<u32>,
+    pub(in crate::fs) appenders: Cell<u32>,
     pub(in crate::fs) mappers: Cell<u32>,
     /// Those that read through the page cache beside writers that bypass it.
     pub(in crate::fs) readers: Cell<u32>,
@@ -124,6 +129,7 @@ pub(crate) struct FilePages {
     pub(in crate::fs) sharing: sharing::Sharing,
     pub(in crate::fs) exclusive_owners: write_through::ExclusiveOwners,
     pub(in crate::fs) mtime: write_through::KernelMtime,
+    pub(in crate::fs) retention: write_through::Retention,
     bare: bare::BarePages,
     exclusion: exclusion::Exclusion,
     pinned: pins::Pinned,
@@ -133,6 +139,11 @@ impl FilePages {
     /// Whether the kernel may have stores that it has not written back.
     pub(in crate::fs) fn may_be_dirty(&self) -> bool {
         self.mappers.get() > 0 && (self.cached_pages.are_there() || self.cached_pages.are_being_invalidated())
+    }
+
+    /// Whether its pages may be mapped for writing, now or after the next `open`.
+    fn needs_baselines(&self) -> bool {
+        self.mappers.get() > 0 || self.retention.is_closed()
     }
 }
 
@@ -316,11 +327,10 @@ impl ZabFs {
     }
 
     /// The kernel gets `parts` for `length` bytes of its pages. Pages that were filled before the file was opened for reading
-    /// and writing need no baseline: every open drops them.
+    /// and writing need no baseline: that open drops them.
     pub(in crate::fs) fn finish_fill(&self, node: &FilePages, offset: u64, length: u32, parts: &[Bytes]) {
-        if node.mappers.get() > 0 {
-            self.pages.mappings.baselines.borrow_mut().fill(node.inode, offset, length as usize, parts);
-            self.pages.evict_baselines();
+        if node.needs_baselines() {
+            self.pages.record_fill(node, offset, length, parts);
         }
     }
 
@@ -329,10 +339,12 @@ impl ZabFs {
         self.send_gathered(node);
         self.note_fill(node);
         node.mtime.note_write();
-        if node.mappers.get() > 0 {
+        if node.needs_baselines() {
             let is_whole = self.pages.mappings.baselines.borrow_mut().write_through(node.inode, offset, data);
             node.bare.lacks_checksum.set(!is_whole);
             self.pages.evict_baselines();
+        }
+        if node.mappers.get() > 0 {
             exclusion::Keeper::start(self, node);
         }
     }
@@ -361,12 +373,21 @@ impl ZabFs {
     /// A descriptor of the file was released. A mapping keeps its descriptor open, and writes its pages back when it ends.
     pub(in crate::fs) fn release_pages(&self, node: &FilePages) {
         if node.mappers.get() == 0 {
-            self.pages.mappings.baselines.borrow_mut().forget(node.inode);
             self.pages.pins.forget(node.inode);
             node.exclusion.note_unmapped();
         }
         if node.opened.get() == 0 {
             self.pages.mappings.files.borrow_mut().remove(&node.inode);
+        }
+        if !node.needs_baselines() {
+            self.pages.mappings.baselines.borrow_mut().forget(node.inode);
+        }
+        self.forget_unused_pages(node);
+    }
+
+    /// Ends the recalls of pages that nobody can use.
+    fn forget_unused_pages(&self, node: &FilePages) {
+        if node.opened.get() == 0 && !node.retention.is_closed() {
             self.meta.forget_pages(node.inode);
         }
     }
@@ -416,7 +437,12 @@ impl ZabFs {
     /// is lost.
     async fn refresh_sizes(self: &Rc<Self>, locked: Option<&Rc<FilePages>>, users: &[u32]) {
         let may_have_grown = |node: &FilePages| {
-            let is_unchanged = node.cached_pages.sized_at.get() == Some(node.cached_pages.recalls());
+            let is_unchanged = node.cached_pages.sized_at.get() == Some(node.cached_pages.recalls())
+                || self
+                    .engine
+                    .files
+                    .leased_size(node.inode)
+                    .is_some_and(|size| !self.falls_short(self.node_id(node.inode), size));
             let is_meant = node.mappers.get() > 0 || locked.is_some_and(|locked| locked.inode == node.inode);
             is_meant && !(is_unchanged && self.meta.has_current_pages(node.inode))
         };

@@ -80,7 +80,7 @@ impl ZabFs {
         self.sizes().answers.note_call(request.pid);
         if let Some((node, is_exclusive)) = locked {
             self.sizes().answers.note_lock(node, is_exclusive);
-            if is_unseen {
+            if is_unseen || matches!(operation, Operation::SetAttr(_)) {
                 self.sizes().note_writes_taken(node);
             }
         }
@@ -147,7 +147,8 @@ impl ZabFs {
         // A correction may have found a larger size since these attributes were fetched.
         self.sizes().note_size(node, attr.size);
         // Its zeros might come after a writer has raised the size above them.
-        let is_outrun = self.untaken_end(node) > attr.size;
+        let is_outrun = self.untaken_end(node) > attr.size
+            || self.pages.find(attr.inode).is_some_and(|pages| pages.is_written_beyond(attr.size));
         let is_unseen = self.is_unseen_user(thread, attr.inode);
         if is_unseen || is_outrun && self.is_guarded(attr.inode) {
             self.kernel.invalidate_attributes(node);
@@ -213,7 +214,7 @@ impl ZabFs {
         self.knock_soon(node);
         for answer in zeroing {
             if !self.sweep(&answer) {
-                node.padding().note(answer.size);
+                node.padding().note_zeroer(answer.size, answer.thread, answer.sizing);
                 self.kernel.invalidate_attributes(id);
             }
         }
@@ -225,7 +226,7 @@ impl ZabFs {
         if let Some(node) =
             self.pages.find(self.inode(id)).filter(|node| sizing.zeroes() && node.is_guarded())
         {
-            node.padding().note(size);
+            node.padding().note_zeroer(size, thread, sizing);
         }
         // This thread sleeps until it has the reply.
         for other in others.iter().filter(|other| other.thread != thread || thread == 0) {

@@ -253,6 +253,9 @@ impl ZabFs {
             self.engine.contents.write_back(inode, changes.writes, generation, kill_privileges).await
         };
         let mut written = writing.await;
+        if written.is_err() {
+            write_back.node.retention.note_failure();
+        }
         if written.is_err() && self.state.is_leaving.get() {
             unsent.keep();
         }

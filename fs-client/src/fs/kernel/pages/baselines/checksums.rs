@@ -12,6 +12,7 @@ const BLOCK_PAGES: u64 = 64;
 const BLOCK_BYTES: u64 = BLOCK_PAGES * PAGE as u64;
 /// Blocks of one mount: about 45 MiB, for 32 GiB of pages. The oldest go first, as the kernel's pages do.
 const BLOCKS_MAX: usize = 128 << 10;
+const BLOCK_COST: usize = 360;
 
 /// Of one page, with zeros after its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,11 +52,19 @@ impl Checksums {
         self.blocks.get(&(inode, offset / BLOCK_BYTES))?.pages[index(offset)]
     }
 
+    /// An estimate of their memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.blocks.len() * BLOCK_COST
+    }
+
     pub(super) fn put(&mut self, inode: InodeId, offset: u64, checksum: Checksum) {
         let (key, age) =
             ((inode, offset / BLOCK_BYTES), self.by_age.last_key_value().map_or(0, |(age, _)| age + 1));
         let block = self.blocks.entry(key).or_insert_with(|| Block { age, pages: Box::new([None; _]) });
         block.pages[index(offset)] = Some(checksum);
+        if block.age + 1 == age {
+            return;
+        }
         self.by_age.remove(&std::mem::replace(&mut block.age, age));
         self.by_age.insert(age, key);
         if self.blocks.len() > BLOCKS_MAX

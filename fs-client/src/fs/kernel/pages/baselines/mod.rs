@@ -97,8 +97,8 @@ impl Changes {
 }
 
 impl Baseline {
-    fn new(bytes: Vec<u8>, filled_at: u64) -> Self {
-        Self { bytes: (bytes != ZEROS).then(|| bytes.into()), filled_at }
+    fn new(bytes: &[u8], filled_at: u64) -> Self {
+        Self { bytes: (*bytes != ZEROS).then(|| bytes.into()), filled_at }
     }
 
     fn bytes(&self) -> &[u8] {
@@ -121,21 +121,36 @@ impl Baselines {
         self.clock
     }
 
+    /// The same with the checksums.
+    pub(in crate::fs) fn all_bytes(&self) -> usize {
+        self.bytes + self.evicted.bytes()
+    }
+
     /// The kernel fills `length` bytes of its pages at `offset` with `parts`, and with zeros behind them.
     pub(in crate::fs) fn fill(&mut self, inode: InodeId, offset: u64, length: usize, parts: &[Bytes]) {
-        let (mut rest, mut parts): (&[u8], _) = (&[], parts.iter());
-        for at in (offset..offset + length as u64).step_by(PAGE) {
-            let mut page = Vec::with_capacity(PAGE);
-            while page.len() < PAGE {
-                if rest.is_empty() {
-                    rest = parts.next().map_or(&ZEROS[..], |part| part);
-                }
-                let (taken, later) = rest.split_at(rest.len().min(PAGE - page.len()));
-                page.extend_from_slice(taken);
-                rest = later;
+        for_each_page(offset, length, parts, |at, page| self.copy((inode, at), page));
+    }
+
+    /// The same, but only pages of zeros get a baseline. The others are bare from the start.
+    pub(in crate::fs) fn fill_bare(&mut self, inode: InodeId, offset: u64, length: usize, parts: &[Bytes]) {
+        for_each_page(offset, length, parts, |at, page| {
+            if *page == ZEROS {
+                return self.copy((inode, at), page);
             }
-            self.clock += 1;
-            self.put((inode, at), Baseline::new(page, self.clock));
+            self.bytes -= self.pages.remove(&(inode, at)).map_or(0, |old| old.cost());
+            self.evicted.put(inode, at, Checksum::of(page));
+        });
+    }
+
+    /// Whether the page at `offset` has a checksum instead of a baseline.
+    pub(in crate::fs) fn is_bare(&self, inode: InodeId, offset: u64) -> bool {
+        !self.pages.contains_key(&(inode, offset)) && self.evicted.get(inode, offset).is_some()
+    }
+
+    /// Gives a bare page its baseline back, if the servers still have that.
+    pub(in crate::fs) fn restore(&mut self, inode: InodeId, offset: u64, stored: Bytes) {
+        if self.is_bare(inode, offset) && self.evicted.get(inode, offset) == Some(Checksum::of(&stored)) {
+            self.fill(inode, offset, PAGE, &[stored]);
         }
     }
 
@@ -146,8 +161,7 @@ impl Baselines {
             let within = at as usize % PAGE;
             let (part, later) = rest.split_at(rest.len().min(PAGE - within));
             if part.len() == PAGE {
-                self.clock += 1;
-                self.put((inode, at), Baseline::new(part.to_vec(), self.clock));
+                self.copy((inode, at), part);
             } else {
                 let key = (inode, at - within as u64);
                 is_whole &= self.pages.contains_key(&key) || self.evicted.get(inode, at).is_none();
@@ -251,16 +265,44 @@ impl Baselines {
         Some((inode, start..end))
     }
 
+    fn copy(&mut self, key: (InodeId, u64), page: &[u8]) {
+        self.clock += 1;
+        self.put(key, Baseline::new(page, self.clock));
+    }
+
     fn patch(&mut self, key: (InodeId, u64), within: usize, part: &[u8]) {
         let Some(old) = self.pages.get(&key) else { return };
         let mut page = old.bytes().to_vec();
         page[within..within + part.len()].copy_from_slice(part);
-        self.put(key, Baseline::new(page, old.filled_at));
+        self.put(key, Baseline::new(&page, old.filled_at));
     }
 
     fn put(&mut self, key: (InodeId, u64), baseline: Baseline) {
         self.bytes += baseline.cost();
         self.bytes -= self.pages.insert(key, baseline).map_or(0, |old| old.cost());
+    }
+}
+
+/// Cuts `parts`, and the zeros behind them, into the pages of `length` bytes at `offset`.
+fn for_each_page(offset: u64, length: usize, parts: &[Bytes], mut take: impl FnMut(u64, &[u8])) {
+    let (mut rest, mut parts, mut joined): (&[u8], _, _) = (&[], parts.iter(), Vec::new());
+    for at in (offset..offset + length as u64).step_by(PAGE) {
+        joined.clear();
+        let page = loop {
+            if rest.is_empty() {
+                rest = parts.next().map_or(&ZEROS[..], |part| part);
+            }
+            let (taken, later) = rest.split_at(rest.len().min(PAGE - joined.len()));
+            rest = later;
+            if taken.len() == PAGE {
+                break taken;
+            }
+            joined.extend_from_slice(taken);
+            if joined.len() == PAGE {
+                break &joined;
+            }
+        };
+        take(at, page);
     }
 }
 
@@ -419,6 +461,21 @@ mod tests {
         (pages[PAGE - 1], pages[PAGE]) = (1, 1);
         let (writes, has_conflict) = baselines.take_changes(FILE, 0, &pages.into()).bare[0].compare(stored);
         assert_eq!((spans(&writes), has_conflict), (vec![(PAGE as u64 - 1, 2)], false));
+    }
+
+    #[test]
+    fn a_bare_fill_costs_no_copy_and_a_page_gets_only_its_own_baseline_back() {
+        let mut baselines = Baselines::default();
+        baselines.fill(FILE, 0, PAGE, &[Bytes::from(vec![6; PAGE])]);
+        baselines.fill_bare(FILE, 0, 2 * PAGE, &[vec![7; 100].into(), vec![7; PAGE - 100].into()]);
+        assert_eq!(baselines.bytes(), ENTRY_BYTES, "that of the zeros");
+        baselines.restore(FILE, 0, vec![6; PAGE].into());
+        assert!(baselines.is_bare(FILE, 0));
+        baselines.restore(FILE, 0, vec![7; PAGE].into());
+        assert!(baselines.write_through(FILE, 3, &[8]));
+        let mut page = vec![7; PAGE];
+        (page[3], page[9]) = (8, 1);
+        assert_eq!(spans(&baselines.take_changes(FILE, 0, &page.into()).writes), [(9, 1)]);
     }
 
     #[test]

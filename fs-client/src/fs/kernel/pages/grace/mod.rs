@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// A thread that waits for a page so long, while nothing here has one locked, may be waiting for another file.
 const BLOCKED_MAX: Duration = Duration::from_millis(100);
@@ -36,6 +36,8 @@ pub(super) struct Grace {
     awaited: Cell<Option<(u32, Duration)>>,
     /// Held by whoever is about to give the kernel a size, or to let a `read` begin.
     pub(super) turn: Mutex<()>,
+    /// The GETATTRs that wait for it.
+    pub(super) queued: Cell<u32>,
     /// Truncations through this mount.
     pub(super) cuts: Cell<u64>,
     /// A thread has made a call.
@@ -52,6 +54,15 @@ enum Awaited {
 impl Awaited {
     fn answer(&self) -> Option<Untaken> {
         if let Self::Caller(answer) = self { Some(*answer) } else { None }
+    }
+}
+
+/// A wait during which every cached `read` has to begin with a call.
+struct Watcher<'a>(&'a FilePages);
+
+impl Drop for Watcher<'_> {
+    fn drop(&mut self) {
+        self.0.turns().remove_watcher();
     }
 }
 
@@ -82,12 +93,14 @@ impl ZabFs {
     /// may yet add some: the lock that would tell may be held by someone who waits for this.
     pub(super) async fn clear_padding(self: &Rc<Self>, node: &Rc<FilePages>, size: u64) -> bool {
         let Some(start) = node.padding().below(size) else { return true };
-        self.watch_reads(node).await;
+        let _watcher = self.watch_reads(node).await;
         let begun = node.padding().mark();
         let is_locked = |_| node.padding().is_filling(start..u64::MAX);
         let zeroing = self.callers(node, |answer| answer.zeroes() && node.is_guarded());
-        self.outwait(node, zeroing.clone(), is_locked).await;
-        if zeroing.iter().any(|awaited| self.is_unproven(awaited)) {
+        // An unseen caller may be the asker, and hold the lock that would prove its earlier answer.
+        let is_due = |awaited: &&Awaited| awaited.answer().is_some_and(|it| it.thread != 0 || it.size < size);
+        self.outwait_or_yield(node, zeroing.iter().filter(is_due).copied().collect(), is_locked).await;
+        if zeroing.iter().filter(is_due).any(|awaited| self.is_unproven(awaited)) {
             return false;
         }
         let below: Vec<_> =
@@ -108,7 +121,7 @@ impl ZabFs {
 
     /// A grace period that leaves the pages where they are.
     pub(super) async fn outwait_holders(self: &Rc<Self>, node: &Rc<FilePages>) {
-        self.watch_reads(node).await;
+        let _watcher = self.watch_reads(node).await;
         self.outwait(node, self.callers(node, Untaken::zeroes), |_| false).await;
         self.outwait_page_users(node, |_| false).await;
     }
@@ -150,7 +163,7 @@ impl ZabFs {
 
     /// Returns when the reads that were let in have had their fills. One that came later might have to fail.
     pub(super) async fn outwait_reads(self: &Rc<Self>, node: &Rc<FilePages>) {
-        self.watch_reads(node).await;
+        let _watcher = self.watch_reads(node).await;
         let (until, mut backoff) = (os::boottime() + FILLS_END_MAX, pauses());
         loop {
             let readers = node.padding().active_readers().map(Awaited::Reader).collect();
@@ -195,8 +208,13 @@ impl ZabFs {
     }
 
     /// Returns when the kernel takes sizes again, which it does not until the caller of a truncation or extension has woken.
-    pub(super) async fn outwait_forced(self: &Rc<Self>, node: &Rc<FilePages>) {
+    pub(in crate::fs) async fn outwait_forced(self: &Rc<Self>, node: &Rc<FilePages>) {
         self.outwait(node, self.callers(node, Untaken::is_forced), |_| false).await;
+    }
+
+    /// The same for the holder of the turn. False if it has [yielded](Self::outwait_or_yield).
+    pub(super) async fn outwait_forced_in_turn(self: &Rc<Self>, node: &Rc<FilePages>) -> bool {
+        self.outwait_or_yield(node, self.callers(node, Untaken::is_forced), |_| false).await
     }
 
     /// Returns when a `read` of a file of `size` may begin. Here it holds no page that a writer could wait for, as its fill
@@ -209,7 +227,8 @@ impl ZabFs {
         let callers = self.callers(node, |answer| node.turns().precedes_read(answer, size));
         let (is_awaited, until) = (!callers.is_empty(), os::boottime() + FILLS_END_MAX);
         // A writer may be waiting for the fill of a `sendfile`, which takes no turns.
-        self.outwait(node, callers, |now| now < until && node.padding().is_filling(WHOLE_FILE)).await;
+        self.outwait_or_yield(node, callers, |now| now < until && node.padding().is_filling(WHOLE_FILE))
+            .await;
         was_answering || is_awaited
     }
 
@@ -228,13 +247,16 @@ impl ZabFs {
     }
 
     /// From now on, each cached `read` of the file begins with a call. Those that have begun count as let in.
-    async fn watch_reads(self: &Rc<Self>, node: &FilePages) {
+    async fn watch_reads<'a>(self: &Rc<Self>, node: &'a FilePages) -> Watcher<'a> {
+        node.turns().add_watcher();
+        let watcher = Watcher(node);
         if node.readers.get() > 0 && node.turns().watch() {
             self.kernel.invalidate_attributes(self.node_id(node.inode));
             for thread in self.awake_users(node).await {
                 self.note_reading(node, thread);
             }
         }
+        watcher
     }
 
     /// The files whose grace periods wait now, each with a thread that has yet to run.
@@ -258,6 +280,31 @@ impl ZabFs {
         is_locked: impl Fn(Duration) -> bool,
     ) {
         self.outwait_unless_blocked(node, threads, BLOCKED_MAX, is_locked).await;
+    }
+
+    /// Gives up on unseen callers while a GETATTR waits for the turn. That may be an `lseek`, with the lock that their proof needs.
+    /// False if it has.
+    async fn outwait_or_yield(
+        self: &Rc<Self>,
+        node: &Rc<FilePages>,
+        threads: Vec<Awaited>,
+        is_locked: impl Fn(Duration) -> bool,
+    ) -> bool {
+        let (unseen, seen): (Vec<_>, _) = threads.into_iter().partition(|awaited| self.is_unproven(awaited));
+        self.outwait(node, seen, &is_locked).await;
+        let contention = async {
+            loop {
+                sleep(DEADLOCK_MAX).await;
+                if node.grace.queued.get() > 0 {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.outwait(node, unseen, is_locked) => true,
+            () = contention => false,
+        }
     }
 
     /// Returns when these threads have run. False if some wait for a page instead, for `patience` and although `is_locked`

@@ -176,6 +176,14 @@ impl Growth<'_> {
         }
     }
 
+    /// A write through the page cache waits for no page once it is answered, so reads need not wait for it.
+    pub(in crate::fs) fn skip_turn(&self) {
+        let is_contested = |node: Rc<FilePages>| node.turns().is_contested();
+        if !self.fs.pages.find(self.fs.inode(self.node)).is_some_and(is_contested) {
+            self.sizing.set(Sizing::Overwrites);
+        }
+    }
+
     /// Returns when no reader has a padded page below the end. The reply must follow without a wait.
     pub(in crate::fs) async fn drop_padding(&self, caller: &Interrupt) {
         let Some(node) = self.fs.pages.find(self.fs.inode(self.node)) else { return };

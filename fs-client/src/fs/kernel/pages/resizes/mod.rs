@@ -1,4 +1,4 @@
-//! Truncations, allocations and copies while they wait for servers.
+//! Truncations, allocations and copies while they wait for servers, and writes through the page cache.
 //!
 //! The kernel takes no size during such a call. In this phase it waits for no page, so a correction can wait for it without a
 //! limit. Giving up would fail a read, or kill a program that maps the file.
@@ -17,16 +17,21 @@ use std::cell::Cell;
 pub(in crate::fs) struct Resizes {
     begun: Cell<u64>,
     ended: Cell<u64>,
+    /// The end of the running write through the page cache, or 0.
+    write_end: Cell<u64>,
     /// A correction waits, so a copy returns short.
     pub(in crate::fs) is_awaited: Cell<bool>,
 }
 
-struct Running<'a>(&'a Resizes);
+pub(in crate::fs) struct Running<'a>(&'a Resizes);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.0.ended.update(|ended| ended + 1);
         self.0.is_awaited.set(false);
+        if self.0.ended == self.0.begun {
+            self.0.write_end.set(0);
+        }
     }
 }
 
@@ -36,6 +41,19 @@ impl FilePages {
         self.resizes.begun.update(|begun| begun + 1);
         let _running = Running(&self.resizes);
         call.await
+    }
+
+    /// A write through the page cache runs until the result is dropped. It may have locked a page. A caller that got a smaller size
+    /// would wait for that, and zero it after the writer has raised the size.
+    pub(in crate::fs) fn begin_cached_write(&self, end: u64) -> Running<'_> {
+        self.resizes.begun.update(|begun| begun + 1);
+        self.resizes.write_end.update(|other| other.max(end));
+        Running(&self.resizes)
+    }
+
+    /// Whether such a write ends beyond `size`.
+    pub(super) fn is_written_beyond(&self, size: u64) -> bool {
+        self.resizes.write_end.get() > size
     }
 
     /// Has a copy that runs now return short.

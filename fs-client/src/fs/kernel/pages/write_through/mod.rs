@@ -3,16 +3,23 @@
 //! The kernel copies such a `write` into its pages, and then sends it. It may keep the last page locked until the answer. So the
 //! answer never waits for an invalidation: pages that may be wrong are dropped behind it, and reads wait for that.
 
+mod advice;
+mod closed;
 mod mtimes;
 
+pub(in crate::fs) use advice::Advice;
+pub(in crate::fs) use closed::{ClosedFiles, Retention};
 pub(super) use mtimes::{KernelMtime, Mtimes};
 
 use super::FilePages;
 use super::sharing::Usage;
+use crate::core::blocks::Cover;
 use crate::engine::LockClass;
-use crate::fs::{FileHandle, ZabFs};
+use crate::fs::{Answer, FileHandle, ZabFs};
+use crate::fuse::mount::PAGE_BYTES;
 use crate::fuse::{Interrupt, Operation};
 use crate::os;
+use bytes::Bytes;
 use protocol::meta::LockRequest;
 use protocol::mutant;
 use std::cell::RefCell;
@@ -47,6 +54,7 @@ pub(in crate::fs) struct WriteThrough<'a> {
     fs: &'a Rc<ZabFs>,
     node: Rc<FilePages>,
     range: Range<u64>,
+    data: Bytes,
     /// `fcntl` has set `O_APPEND`, so the bytes may belong elsewhere.
     is_append: bool,
 }
@@ -69,7 +77,12 @@ impl<'a> WriteThrough<'a> {
     /// Whether a new descriptor has to use the page cache, because io_uring would not advance its position otherwise.
     /// An opener that the mount cannot see may be a thread of io_uring.
     pub(in crate::fs) fn saves_position(fs: &ZabFs, file: &FileHandle, opener: u32) -> bool {
-        let is_always = fs.pages.writes_through.get() == Scope::All && file.flags & libc::O_APPEND == 0;
+        // The cached follower of a log would slow each append down, on this mount or another.
+        let is_contended = |cover: Cover| cover.read.is_none() && cover.write_behind.is_none();
+        let is_follower = !file.open.may_write()
+            && (file.pages.appenders.get() > 0 || fs.meta.cover(file.inode()).is_some_and(is_contended));
+        let is_always =
+            fs.pages.writes_through.get() == Scope::All && file.flags & libc::O_APPEND == 0 && !is_follower;
         // An append needs no position, and is atomic only if it is direct.
         let only_appends = file.flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND;
         fs.kernel.limitations().loses_positions
@@ -114,19 +127,35 @@ impl<'a> WriteThrough<'a> {
         let file = fs.handles.file(write.handle).ok()?;
         (file.writes_through.get() && !write.from_cache).then(|| Self {
             fs,
+            data: write.data.clone(),
             node: file.pages.clone(),
             range: write.offset..write.offset.saturating_add(write.data.len() as u64),
             is_append: write.flags as i32 & libc::O_APPEND != 0,
         })
     }
 
+    /// Whether the kernel caches all of it in any case.
+    fn is_in_whole_pages(&self) -> bool {
+        [self.range.start, self.range.end].iter().all(|at| at.is_multiple_of(PAGE_BYTES as u64))
+    }
+
     /// Runs the engine's part. Returns when the caller may raise the size.
-    pub(in crate::fs) async fn run<T>(self, writing: impl Future<Output = T>, caller: &Interrupt) -> T {
-        let Self { fs, node, range, is_append } = &self;
+    pub(in crate::fs) async fn run(
+        self,
+        writing: impl Future<Output = Answer>,
+        (thread, caller): (u32, &Interrupt),
+    ) -> Answer {
+        let Self { fs, node, range, is_append, .. } = &self;
+        if node.cached_pages.fills() == 0 {
+            fs.adopt_answers(node);
+            node.padding().note_first_pages(thread);
+        }
         let is_leased = fs.meta.use_pages(node.inode);
+        if self.is_in_whole_pages() && fs.pages.writes_through.get() == Scope::All {
+            fs.engine.files.spare_blocks(node.inode);
+        }
         let written = writing.await;
-        // A page that was evicted after the copy comes back without it.
-        let is_refilled = node.padding().take_fills(range) && !mutant!("refills-outlive-a-write");
+        let is_refilled = self.is_refilled().await && !mutant!("refills-outlive-a-write");
         if node.padding().below(range.end).is_some() {
             tokio::select! {
                 biased;
@@ -136,8 +165,20 @@ impl<'a> WriteThrough<'a> {
             }
         } else if is_refilled || *is_append || !is_leased || node.bare.lacks_checksum.take() {
             self.drop_pages();
+        } else if written.is_ok() && self.is_in_whole_pages() {
+            fs.pages.evict_needless(node, range);
         }
         written
+    }
+
+    /// A page that was dropped after the copy comes back without it. Only the kernel knows whether a fill was before the copy.
+    async fn is_refilled(&self) -> bool {
+        let Self { fs, node, range, data, .. } = self;
+        let was_filled = node.padding().take_fills(range);
+        let is_filling = node.padding().is_filling(range.clone());
+        is_filling
+            || was_filled
+                && fs.kernel.retrieve(fs.node_id(node.inode), range.clone()).await.as_ref() != Some(data)
     }
 
     /// In the background.

@@ -22,7 +22,7 @@ const QUESTIONS_MAX: u32 = 64;
 pub(in crate::fs) struct KernelMtime {
     /// What the self-call was answered with, unless the file was written since. The kernel has it once that call has returned.
     placed: Cell<Option<Timestamp>>,
-    /// Those of cached reads, since the last write or self-call.
+    /// The GETATTRs since the last write or self-call.
     questions: Cell<u32>,
     is_calling: Cell<bool>,
     /// A self-call has failed, as an ordinary user's does on another's file.
@@ -68,7 +68,7 @@ impl Mtimes<'_> {
         };
         let is_worthwhile = node.readers.get() == 0 || node.pinned.is_likely() || self.places_mtime(&node);
         let id = self.0.node_id(attr.inode);
-        if node.may_be_dirty()
+        if has_pages_to_keep(&node)
             && is_worthwhile
             && self.0.is_current(&node)
             && self.0.begin_attempt(id, attr).is_none()
@@ -79,12 +79,12 @@ impl Mtimes<'_> {
         }
     }
 
-    /// A cached `read` is about to get these attributes.
+    /// A `stat` or cached `read` is about to get these attributes.
     pub(in crate::fs) fn note_question(fs: &Rc<ZabFs>, attr: &Attr) {
         let Some(node) = fs.pages.find(attr.inode).filter(|node| Mtimes(fs).places_mtime(node)) else {
             return;
         };
-        let is_of_use = node.may_be_dirty() && fs.is_current(&node) && !node.turns().is_watched();
+        let is_of_use = has_pages_to_keep(&node) && fs.is_current(&node) && !node.turns().is_watched();
         if is_of_use && !node.mtime.is_calling.get() && !node.mtime.is_in_place(attr) {
             node.mtime.questions.update(|count| count + 1);
             if node.mtime.questions.get() >= QUESTIONS_MAX {
@@ -93,6 +93,10 @@ impl Mtimes<'_> {
             }
         }
     }
+}
+
+fn has_pages_to_keep(node: &FilePages) -> bool {
+    node.may_be_dirty() || node.retention.is_closed() && node.cached_pages.are_there()
 }
 
 async fn place(fs: Rc<ZabFs>, node: Rc<FilePages>) {
