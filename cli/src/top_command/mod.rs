@@ -116,5 +116,6 @@ impl TopCommand {
 
 async fn take(sampler: &mut Sampler, limit: Duration) -> Result<View, String> {
     let sample = sampler.sample(limit).await?;
-    Ok(View::new(&sample.status, &sample.overview?))
+    let view = View::new(&sample.status, &sample.overview?);
+    Ok(view.with_hints(&sampler.monitor.write_through_suggestions(limit).await.unwrap_or_default()))
 }

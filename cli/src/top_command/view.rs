@@ -2,6 +2,7 @@
 
 use clap::ValueEnum;
 use fs_client::status_text::bytes;
+use protocol::SessionId;
 use protocol::meta::ClusterStatus;
 use protocol::metrics::OperationStats;
 use protocol::monitor::{Load, Overview, READ, WRITE};
@@ -61,6 +62,7 @@ pub(super) struct View {
     operations: Vec<Row>,
     /// `None` without an administrator's certificate.
     files: Option<Vec<Row>>,
+    hints: Vec<String>,
 }
 
 #[derive(Clone, Default, Serialize)]
@@ -141,7 +143,18 @@ impl View {
             clients: clients.collect(),
             operations: operations.collect(),
             files,
+            hints: Vec::new(),
         }
+    }
+
+    /// Names the busiest of the mounts that suggest `write_through=always`.
+    pub(super) fn with_hints(mut self, sessions: &[SessionId]) -> Self {
+        let is_meant = |row: &&Row| row.session.is_some_and(|session| sessions.contains(&SessionId(session)));
+        let busiest = self.clients.iter().filter(is_meant).max_by_key(|row| row.load.requests);
+        self.hints.extend(busiest.map(|Row { name, .. }| {
+            format!("-o write_through=always would let the kernel answer the small reads of {name}")
+        }));
+        self
     }
 
     pub(super) fn sort(&mut self, order: Order) {
@@ -157,12 +170,14 @@ impl View {
             let order = format!("{order:?}").to_lowercase();
             Line::plain(format!("sorted by {order}   b busy   n requests   r read   w written   q quit"))
         }));
+        lines.extend(self.hints.iter().map(|hint| Line::plain(format!("hint: {hint}"))));
         let tables = [
             (["MEAN", "P99", "CLIENT"], &self.clients[..]),
             (["MEAN", "P99", "OPERATION"], &self.operations[..]),
             (["CLIENTS", "", "FILE"], self.files.as_deref().unwrap_or_default()),
         ];
-        let room = screen.map_or(usize::MAX, |(height, _)| height.saturating_sub(FIXED_LINES));
+        let room =
+            screen.map_or(usize::MAX, |(height, _)| height.saturating_sub(FIXED_LINES + self.hints.len()));
         let wanted = [self.clients.len(), self.operations.len(), self.files.as_ref().map_or(1, Vec::len)];
         for (([fourth, fifth, name], rows), shown) in tables.into_iter().zip(share(room, wanted)) {
             let header = columns(["REQUESTS/s", "READ/s", "WRITTEN/s", fourth, fifth, name]);
