@@ -81,9 +81,24 @@ fn always(scene: &Scene) -> anyhow::Result<()> {
             layout.dir().display()
         ),
     )?;
+    // On some kernels the descriptors of unseen callers are cached without the option.
+    if !scene.is_contained() {
+        stage.play("write_through", "small_reads_bring_a_hint", &[&command(&stage)?])?;
+    }
     for mode in ["full", "strict"] {
         stage.mounts[0] = scene.mount_with(&stage.cluster, mode, &format!("cache={mode}"))?;
         stage.play_in(&format!("{mode}-own"), "write_through", "own_writes_keep_the_pages", &[])?;
+        for case in ["a_database_is_read_from_the_servers_once", "one_mount_alone_interrupts_nothing"] {
+            stage.play_in(&format!("{mode}-{case}"), "write_through", case, &[])?;
+        }
+        if !scene.is_contained() {
+            stage.play_in(
+                &format!("{mode}-new"),
+                "write_through",
+                "new_files_and_logs_need_no_grace_period",
+                &[],
+            )?;
+        }
         stage.play_in(&format!("{mode}-turns"), "blocks", "two_mounts_use_a_database_in_turn", &[])?;
     }
     Ok(())

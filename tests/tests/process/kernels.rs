@@ -53,6 +53,15 @@ const WITH_MAPPINGS: &[&str] = &[
     "mappings a_downgrade_shows_what_was_stored",
 ];
 
+/// Those for `write_through=always`.
+const FOR_DATABASES: &[&str] = &[
+    "write_through own_writes_keep_the_pages",
+    "write_through a_database_is_read_from_the_servers_once",
+    "write_through one_mount_alone_interrupts_nothing",
+    "write_through threads_share_a_growing_file",
+    "blocks two_mounts_use_a_database_in_turn",
+];
+
 /// The result of the checks, if this program was started in the guest.
 pub(crate) fn run_if_guest() -> Option<anyhow::Result<()>> {
     let mounts = std::env::var(GUEST_MOUNTS).ok()?;
@@ -136,11 +145,14 @@ fn mounts(lab: &Lab) -> anyhow::Result<()> {
     for mode in ["strict", "full"] {
         lab.mount(mode, &format!("cache={mode}"))?;
         lab.mount(&format!("{mode}-mapping"), &format!("cache={mode},{for_mappings}"))?;
+        lab.mount(&format!("{mode}-always"), &format!("cache={mode},write_through=always"))?;
     }
     for [a, b] in [["strict", "full"], ["full", "strict"]] {
         WITH_DEFAULTS.iter().try_for_each(|scenario| lab.play([a, b], scenario))?;
         let mapping = [a, b].map(|mode| format!("{mode}-mapping"));
         WITH_MAPPINGS.iter().try_for_each(|scenario| lab.play([&mapping[0], &mapping[1]], scenario))?;
+        let always = [a, b].map(|mode| format!("{mode}-always"));
+        FOR_DATABASES.iter().try_for_each(|scenario| lab.play([&always[0], &always[1]], scenario))?;
     }
     lab.run(&format!("{GUEST_MOUNTS}=/mnt/strict-mapping,/mnt/full-mapping /share/process"))
 }

@@ -126,11 +126,13 @@ fn expected_failures() -> anyhow::Result<BTreeSet<String>> {
 fn fsx(scene: &Scene) -> anyhow::Result<()> {
     let (cluster, mnt) = scene.mounted()?;
     let through = scene.mount_with(&cluster, "through", "cache=full,write_through")?;
+    let always = scene.mount_with(&cluster, "always", "write_through=always")?;
     let config = scene.dir().join("fsx.toml");
     fs::write(&config, FSX_CONFIG).context("write the configuration of fsx")?;
     // A small file stays inline for long, a large one crosses chunks of 4 MiB.
     for (mnt, name, flen, operations) in [
         (&through, "cached", 200_000, scene.sizes(1_000, 20_000, 20_000)),
+        (&always, "bare", 12_000_000, scene.sizes(400, 3_000, 20_000)),
         (&mnt, "small", 200_000, scene.sizes(1_500, 20_000, 20_000)),
         (&mnt, "large", 12_000_000, scene.sizes(400, 3_000, 20_000)),
     ] {
