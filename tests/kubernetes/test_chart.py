@@ -39,6 +39,15 @@ def test_rendered_manifests_name_their_namespace_and_replace_their_job():
     assert new["StorageClass/zabfs"]["parameters"] == {"inodes": "10000000"}
 
 
+def test_write_through_becomes_a_mount_option_as_people_type_it():
+    def options(values):
+        return render(f"storageClass: {values}")["StorageClass/zabfs"].get("mountOptions")
+
+    assert options("{}") is None and options("{writeThrough: null}") is None
+    assert options("{writeThrough: always, mountOptions: [noexec]}") == ["write_through=always", "noexec"]
+    assert options("{writeThrough: off}") == options("{writeThrough: 'off'}") == ["nowrite_through"]
+
+
 def test_it_can_be_another_charts_dependency(tmp_path):
     shutil.copytree(CHART, tmp_path / "charts/zabfs")
     dependency = "{name: zabfs, version: '*', condition: zabfs.enabled}"

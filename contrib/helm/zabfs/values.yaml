@@ -61,6 +61,8 @@ storageClass:
   # pool, cache, snapshots and inodes.
   parameters: {}
   mountOptions: []
+  # always for databases, or off. Empty follows the cluster's setting write_through.
+  writeThrough: ""
 
 # The controller. All but replicas and topologySpreadConstraints also applies to the updater and the setup Job.
 controller:

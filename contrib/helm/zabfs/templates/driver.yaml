@@ -31,7 +31,9 @@ provisioner: {{ quote $.Values.driverName }}
 allowVolumeExpansion: true
 reclaimPolicy: {{ .reclaimPolicy }}
 volumeBindingMode: {{ .volumeBindingMode }}
-{{- with .mountOptions }}
+{{- /* YAML reads an unquoted off as false. */}}
+{{- $writeThrough := get (dict "always" "write_through=always" "true" "write_through=always" "off" "nowrite_through" "false" "nowrite_through") (toString .writeThrough) }}
+{{- with concat (compact (list $writeThrough)) (default (list) .mountOptions) }}
 mountOptions: {{ toJson . }}
 {{- end }}
 {{- with .parameters }}
