@@ -1,12 +1,11 @@
 //! Inodes on which a lease was recalled a moment ago: another one would only be recalled too. Pure.
 
+use super::withholding::{CONTENDED_MS, Withholding};
 use protocol::lease::Parts;
 use protocol::{InodeId, SessionId};
 use std::collections::BTreeMap;
 
-/// For how many milliseconds a conflict counts.
-pub(super) const CONTENDED_MS: u64 = 1_000;
-/// Likewise for write-behind leases, whose recall costs a commit.
+/// For how many milliseconds a conflict counts for write-behind leases, whose recall costs a commit.
 const IN_TURN_MS: u64 = 2_000;
 /// An inode is leased again so long after another session's visit, unless two of its write-behind leases were recalled
 /// with less than [`CALM_MS`] more in between.
@@ -18,8 +17,8 @@ const INODES_MAX: usize = 65_536;
 /// Until when each kind of lease is withheld.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mark {
-    name: u64,
-    body: u64,
+    name: Withholding,
+    body: Withholding,
     exclusive: u64,
     /// Until then a change of the user is a turn.
     write_behind: u64,
@@ -32,11 +31,15 @@ struct Mark {
     is_leased_again: bool,
     /// The session that read or changed it last.
     user: Option<SessionId>,
-    /// The session that changed it last.
-    author: Option<SessionId>,
 }
 
 impl Mark {
+    /// Those of the name and the body that are among `parts`.
+    fn among(&mut self, parts: Parts) -> impl Iterator<Item = &mut Withholding> {
+        let all = [(Parts::NAME, &mut self.name), (Parts::CONTENTS, &mut self.body)];
+        all.into_iter().filter(move |(group, _)| parts.has(*group)).map(|(_, part)| part)
+    }
+
     fn follows_a_visit(&self, now: u64) -> bool {
         self.visited > 0 && (self.visited..self.visited + CALM_MS).contains(&now)
     }
@@ -60,23 +63,33 @@ impl Contention {
     fn mark(&mut self, now: u64, inode: InodeId) -> Option<&mut Mark> {
         if now >= self.swept + CONTENDED_MS {
             self.swept = now;
-            self.marks
-                .retain(|_, mark| now < mark.name.max(mark.body).max(mark.exclusive).max(mark.write_behind));
+            self.marks.retain(|_, mark| {
+                mark.name.is_recent(now)
+                    || mark.body.is_recent(now)
+                    || now < mark.exclusive.max(mark.write_behind)
+            });
         }
         let has_room = self.marks.len() < INODES_MAX || self.marks.contains_key(&inode);
         has_room.then(|| self.marks.entry(inode).or_default())
     }
 
-    /// A change had to recall these parts.
-    pub(super) fn note_recall(&mut self, now: u64, inode: InodeId, parts: Parts) {
+    /// A change has met a session's read lease, and begins to recall these parts of it.
+    pub(super) fn note_recall(&mut self, now: u64, inode: InodeId, parts: Parts, author: Option<SessionId>) {
         let Some(mark) = self.mark(now, inode) else { return };
         mark.note_turn(now);
-        if parts.has(Parts::NAME) {
-            mark.name = now + CONTENDED_MS;
+        mark.among(parts).for_each(|part| part.note_recall(now, author));
+    }
+
+    /// Another session may be about to remove the inode, so a read lease has to be earned as after a recall.
+    pub(super) fn note_churn(&mut self, now: u64, inode: InodeId) {
+        if let Some(mark) = self.mark(now, inode) {
+            mark.among(Parts::ALL).for_each(|part| part.begin(now));
         }
-        if parts.has(Parts::CONTENTS) {
-            mark.body = now + CONTENDED_MS;
-        }
+    }
+
+    /// Whether one session has just changed the inode, and another has used it.
+    pub(super) fn has_several_users(&self, now: u64, inode: InodeId) -> bool {
+        self.marks.get(&inode).is_some_and(|mark| mark.body.has_several_users(now))
     }
 
     /// An exclusive lease had to be downgraded.
@@ -117,19 +130,28 @@ impl Contention {
         self.marks.get(&inode).is_some_and(|mark| now < mark.visited.max(mark.frequented))
     }
 
-    /// An inode stays contended while sessions change it in turn.
-    pub(super) fn note_change(&mut self, now: u64, inode: InodeId, author: Option<SessionId>) {
+    /// A change of these parts was proposed.
+    pub(super) fn note_change(&mut self, now: u64, inode: InodeId, parts: Parts, author: Option<SessionId>) {
         self.note_use(now, inode, author);
-        if let Some(mark) = self.marks.get_mut(&inode).filter(|mark| now < mark.body && mark.author != author)
-        {
-            (mark.body, mark.author) = (now + CONTENDED_MS, author);
+        if let Some(mark) = self.marks.get_mut(&inode) {
+            mark.among(parts).for_each(|part| part.note_change(now, author));
         }
     }
 
-    /// The parts of a read lease that are withheld.
-    pub(super) fn withheld(&self, now: u64, inode: InodeId) -> Parts {
-        let of = |mark: &Mark| Parts::NAME.only_if(now < mark.name) | Parts::BODY.only_if(now < mark.body);
-        self.marks.get(&inode).map_or(Parts::NONE, of)
+    /// A session is told what these parts would cover.
+    pub(super) fn note_request(&mut self, now: u64, inode: InodeId, parts: Parts, session: SessionId) {
+        self.note_use(now, inode, Some(session));
+        if let Some(mark) = self.marks.get_mut(&inode) {
+            mark.among(parts).for_each(|part| part.note_request(now, session));
+        }
+    }
+
+    /// The parts of a read lease that are withheld from a session.
+    pub(super) fn withheld(&self, now: u64, inode: InodeId, session: SessionId) -> Parts {
+        self.marks.get(&inode).map_or(Parts::NONE, |mark| {
+            Parts::NAME.only_if(mark.name.applies_to(now, session))
+                | Parts::BODY.only_if(mark.body.applies_to(now, session))
+        })
     }
 
     /// Whether an exclusive lease is granted only to a session that cannot do without.
@@ -145,14 +167,21 @@ mod tests {
     const DIRECTORY: InodeId = InodeId(7);
 
     #[test]
-    fn contention_ends_unless_sessions_take_turns() {
+    fn contention_ends_a_second_after_the_last_change() {
         let mut contention = Contention::default();
-        contention.note_recall(0, DIRECTORY, Parts::CONTENTS);
-        assert_eq!(contention.withheld(999, DIRECTORY), Parts::BODY, "its name is still leased");
-        for (now, author) in [(500, 1), (1400, 2), (2300, 2)] {
-            contention.note_change(now, DIRECTORY, Some(SessionId(author)));
+        contention.note_recall(0, DIRECTORY, Parts::CONTENTS, None);
+        assert_eq!(
+            contention.withheld(999, DIRECTORY, SessionId(3)),
+            Parts::BODY,
+            "its name is still leased"
+        );
+        for (now, author) in [(500, 1), (1400, 2)] {
+            contention.note_change(now, DIRECTORY, Parts::CONTENTS, Some(SessionId(author)));
         }
-        assert_eq!([2399, 2400].map(|now| contention.withheld(now, DIRECTORY)), [Parts::BODY, Parts::NONE]);
+        assert_eq!(
+            [2399, 2400].map(|now| contention.withheld(now, DIRECTORY, SessionId(3))),
+            [Parts::BODY, Parts::NONE]
+        );
     }
 
     #[test]
@@ -175,8 +204,8 @@ mod tests {
             (Contention::default(), Some(SessionId(1)), Some(SessionId(2)));
         contention.note_turn(1_000, DIRECTORY);
         contention.note_use(1_150, DIRECTORY, reader);
-        contention.note_recall(1_400, DIRECTORY, Parts::CONTENTS);
-        contention.note_change(1_400, DIRECTORY, writer);
+        contention.note_recall(1_400, DIRECTORY, Parts::CONTENTS, None);
+        contention.note_change(1_400, DIRECTORY, Parts::CONTENTS, writer);
         assert!(!contention.is_used_in_turn(1_500, DIRECTORY));
         for now in [1_700, 1_900] {
             contention.note_grant(DIRECTORY);
@@ -192,7 +221,7 @@ mod tests {
     #[test]
     fn neither_an_old_read_lease_nor_a_slow_recall_makes_two_visits_of_one() {
         let mut contention = Contention::default();
-        contention.note_recall(1_000, DIRECTORY, Parts::CONTENTS);
+        contention.note_recall(1_000, DIRECTORY, Parts::CONTENTS, None);
         contention.note_grant(DIRECTORY);
         for now in [1_300, 1_500] {
             contention.note_turn(now, DIRECTORY);

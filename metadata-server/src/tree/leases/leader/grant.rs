@@ -2,12 +2,12 @@
 
 use super::HOLD_BACK;
 use super::behind::{Subjects, check_change, check_creation, check_read, write_behind_holder};
-use super::contention::CONTENDED_MS;
 use super::effects::Effects;
 use super::recall::{
     ASSUMED_HANDLE, check_turn, queue_or_leave, recall_writers, wake_after_proposals, wake_readers,
 };
 use super::scarcity::spare_space;
+use super::withholding::CONTENDED_MS;
 use crate::replica::{ClientId, Next, Pace, confirm, settle};
 use crate::state::{Dentry, Inode, Patience, StoreError, View, key, load};
 use crate::tree::files::{self, ReadError, flags, read};
@@ -348,21 +348,27 @@ fn leased_entry(
     inode: &Inode,
     ticket: Option<QueueTicket>,
 ) -> Result<Item, StoreError> {
-    let wanted = (Parts::NAME | Parts::BODY).only_if(!is_churning(cx, parent, inode));
-    let mut item = leased_item(cx, to, inode, wanted, ticket)?;
+    note_churn(cx, to, parent, inode);
+    let mut item = leased_item(cx, to, inode, Parts::NAME | Parts::BODY, ticket)?;
     item.entry = Some((name, cookie));
     Ok(item)
 }
 
-/// Whether an inode has just changed in a directory that several sessions use: another one may be about to remove it.
-fn is_churning(cx: &Context<'_>, parent: InodeId, inode: &Inode) -> bool {
+/// If an inode has just changed in a directory that several sessions use, another one may be about to remove it.
+fn note_churn(cx: &mut Context<'_>, to: Grantee, parent: InodeId, inode: &Inode) {
     let (now, changed) = (cx.replica.machine.time(cx.now.wall), inode.attr.ctime);
     let age_ms = now
         .seconds
         .saturating_sub(changed.seconds)
         .saturating_mul(1000)
         .saturating_add((i64::from(now.nanoseconds) - i64::from(changed.nanoseconds)) / 1_000_000);
-    age_ms < CONTENDED_MS as i64 && cx.leases.contention.withheld(cx.now.ms, parent).has(Parts::BODY)
+    let (leases, id) = (&mut *cx.leases, inode.attr.inode);
+    if age_ms < CONTENDED_MS as i64
+        && leases.contention.has_several_users(cx.now.ms, parent)
+        && leases.table.held(id, to.session) == Parts::NONE
+    {
+        leases.contention.note_churn(cx.now.ms, id);
+    }
 }
 
 /// Describes a committed inode, and grants what can be granted of `wanted`.
@@ -375,11 +381,13 @@ fn leased_item(
 ) -> Result<Item, StoreError> {
     let id = inode.attr.inode;
     let is_anothers = write_behind_holder(cx, id)?.is_some_and(|holder| holder != to.session);
+    note_churn(cx, to, inode.parent, inode);
     let (machine, leases) = (&cx.replica.machine, &mut *cx.leases);
-    leases.contention.note_use(cx.now.ms, id, Some(to.session));
+    leases.contention.note_request(cx.now.ms, id, wanted, to.session);
     let is_changing =
         is_anothers || machine.is_speculative(&key::inode(id)) || leases.queues.ahead(id, ticket).is_some();
-    let mut parts = (wanted & to.parts).only_if(!is_changing) - leases.contention.withheld(cx.now.ms, id);
+    let mut parts =
+        (wanted & to.parts).only_if(!is_changing) - leases.contention.withheld(cx.now.ms, id, to.session);
     if parts.has(Parts::BODY)
         && writers(&machine.proposed(), inode)?.iter().any(|writer| *writer != to.session)
     {
@@ -426,7 +434,8 @@ fn lease_update(
         let table = &cx.leases.table;
         let is_held = |id| table.held(id, session) != Parts::NONE;
         let is_new = created == Some(id) && effects.entries.iter().any(|(parent, _)| is_held(*parent));
-        if !is_new && !is_held(id) && write_behind_holder(cx, id)? != Some(session) {
+        let is_deferred = write_behind_holder(cx, id)? == Some(session);
+        if !is_new && !is_held(id) && !is_deferred {
             continue;
         }
         let Some(inode) = load::<Inode>(&cx.replica.machine.committed(), &key::inode(id))? else {
@@ -435,7 +444,9 @@ fn lease_update(
             continue;
         };
         let wanted = match is_new {
-            true => (Parts::NAME | Parts::BODY).only_if(!is_churning(cx, inode.parent, &inode)),
+            // A read lease would outlast the write-behind lease, and be in the way of whoever takes the file.
+            _ if created == Some(id) && is_deferred => Parts::NONE,
+            true => Parts::NAME | Parts::BODY,
             false => Parts::BODY,
         };
         update.items.push(leased_item(cx, to, &inode, wanted, None)?);

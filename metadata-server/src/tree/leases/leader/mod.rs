@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `table` | which session has which read lease, and which are being recalled |
 //! | `queue` | calls that wait for a lease, in order of arrival |
-//! | `contention` | inodes that are not worth a lease for now |
+//! | `contention`, `withholding` | inodes that are not worth a lease for now |
 //! | `effects` | what a transaction invalidates, derived from its keys |
 //! | `recall` | holding a transaction back, and waking its caller |
 //! | `grant` | fetches, updates, renewals and releases |
@@ -32,6 +32,7 @@ pub(super) mod subtree;
 mod table;
 mod terms;
 mod timed;
+mod withholding;
 pub(super) mod write;
 
 use crate::replica::{Clock, Clocks};

@@ -77,8 +77,9 @@ fn recall_readers(
     let (now, mut waits_for) = (cx.now.ms, None);
     for session in cx.leases.table.holders(inode, parts, asking) {
         let leases = &mut *cx.leases;
-        leases.contention.note_recall(now, inode, parts);
-        let Some(recall) = leases.table.recall(inode, session, parts) else { continue };
+        let recall = leases.table.recall(inode, session, parts);
+        leases.contention.note_recall(now, inode, recall.map_or(Parts::NONE, |recall| recall.parts), asking);
+        let Some(recall) = recall else { continue };
         if recall.parts.has(Parts::NAME) {
             // Even past its horizon: the transaction has to be made again, with a pin.
             cx.replica.machine.open.open(session, inode, ASSUMED_HANDLE);
@@ -116,7 +117,9 @@ pub(crate) fn note_proposal(
 ) {
     let leases = &mut *cx.leases;
     leases.unblocking.extend(unblocked.into_iter().map(|inode| (zxid, inode)));
-    effects.inodes.keys().for_each(|inode| leases.contention.note_change(cx.now.ms, *inode, asking));
+    for (inode, effect) in &effects.inodes {
+        leases.contention.note_change(cx.now.ms, *inode, effect.parts, asking);
+    }
     if let Some(session) = asking {
         cx.leases.recalls.note_change(cx.now.ms, session, effects.inodes.keys().copied());
     }
