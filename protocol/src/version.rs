@@ -89,6 +89,11 @@ pub const SPLIT_STEPS: u16 = 26;
 pub const COLD_SPACE: u16 = 26;
 /// From this version on a cluster has the setting [`WRITE_THROUGH`](crate::settings::WRITE_THROUGH).
 pub const CACHED_WRITERS: u16 = 26;
+/// From this version on a connection carries [`Request::BatchWithTail`](crate::call::Request::BatchWithTail), and a cluster
+/// executes the tail.
+pub const TAILS: u16 = 26;
+/// From this version on a leader recalls the read leases on a directory that gets a quota.
+pub const QUOTA_RECALLS: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

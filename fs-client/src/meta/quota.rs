@@ -1,7 +1,9 @@
 //! Calls about [totals and quotas](protocol::quota) and about the [trash](protocol::trash). They wait while there is no leader.
 
 use super::{MetaClient, MetaFailure};
+use crate::os;
 use protocol::quota::{self, Capacity, LimitsChange, Report};
+use protocol::version::QUOTA_RECALLS;
 use protocol::{InodeId, call, trash};
 
 const UNEXPECTED: MetaFailure = MetaFailure::Unexpected("a request about quotas");
@@ -22,6 +24,12 @@ impl MetaClient {
             quota::Reply::Capacity(capacity) => Ok(capacity),
             _ => Err(UNEXPECTED),
         }
+    }
+
+    /// Equal lists before and after an answer of [`Self::capacity`] mean that the inode has got no quota above it, nor another pool.
+    pub(crate) fn ancestry(&self, inode: InodeId) -> Option<Vec<u64>> {
+        self.attachment.borrow().as_ref().filter(|attachment| attachment.link.version() >= QUOTA_RECALLS)?;
+        self.cache.borrow().ancestry(os::boottime(), inode)
     }
 
     /// Every quota that the certificate may see, with its path and committed totals.

@@ -118,3 +118,13 @@ fn a_leased_file_does_not_leave_its_quota() {
     volume.lease(one, file);
     queued(volume.rig.change(one, rename(top, "f", ROOT), None), one);
 }
+
+#[test]
+fn a_new_quota_recalls_the_read_leases_on_its_directory() {
+    let mut volume = Volume::new();
+    let (top, reader) = (volume.mkdir(ROOT, "q"), volume.rig.mount(1));
+    volume.rig.fetch(reader, protocol::lease::Fetch::Attributes(top));
+    assert_eq!(volume.limit(top, Some(BYTES), None), Err(MetaError::Busy));
+    assert_eq!(volume.rig.acknowledge(reader, &[]), [(top, Parts::BODY)]);
+    assert_eq!(volume.limit(top, Some(BYTES), None), Ok(()));
+}

@@ -3,11 +3,13 @@
 use super::Cache;
 use super::entry::{Body, Entry, NameLease};
 use protocol::lease::Target;
-use protocol::{Attr, EntryName, FileView, InodeId, MapEpoch};
+use protocol::{Attr, EntryName, FileKind, FileView, InodeId, MapEpoch};
 use std::time::Duration;
 
 /// A timeout starts when the kernel consumes the reply. Only a starved caller takes longer than this.
 pub(super) const CONSUMED_WITHIN: Duration = Duration::from_millis(100);
+/// Most inodes in an [ancestry](Cache::ancestry).
+const ANCESTRY_MAX: usize = 64;
 
 /// A directory entry, with its attributes if they are at hand.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,6 +104,21 @@ impl Cache {
     /// Equal numbers, each taken before the horizon, mean that no other session has changed the inode in between.
     pub(crate) fn leased_since(&self, inode: InodeId) -> Option<u64> {
         self.entries.get(&inode)?.body.as_ref().map(|body| body.since.into())
+    }
+
+    /// The tenures of an inode and of every directory above it. Equal lists mean that none was changed or moved in between.
+    pub(crate) fn ancestry(&self, now: Duration, mut inode: InodeId) -> Option<Vec<u64>> {
+        let mut tenures = Vec::new();
+        while tenures.len() < ANCESTRY_MAX {
+            let body = self.body(now, inode)?;
+            tenures.push(body.tenure);
+            inode = match body.attr.kind {
+                _ if inode == InodeId::ROOT => return Some(tenures),
+                FileKind::Directory => body.parent,
+                _ => self.place(inode).filter(|_| body.attr.nlink == 1)?.0,
+            };
+        }
+        None
     }
 
     pub(crate) fn lacks_xattrs(&self, now: Duration, inode: InodeId) -> bool {

@@ -1,18 +1,11 @@
-//! Changing attributes; access times; free space.
+//! Changing attributes; access times.
 
 use super::Namespace;
 use crate::engine::{Change, OpenFile, after_exits, expect_attr};
-use crate::meta::{MetaFailure, Qualified};
+use crate::meta::Qualified;
 use protocol::meta::{SetAttr, WriteOp};
 use protocol::qualifier::Qualifier;
-use protocol::quota::Capacity;
 use protocol::{Attr, Errno, InodeId, attr_rules};
-use std::time::Duration;
-
-/// Directories whose free space is remembered for when no server answers.
-const SPACES_MAX: usize = 1024;
-/// Free space is reported from memory if no server answers in this time.
-const CAPACITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Namespace {
     /// Changes attributes, the size among them. `file` is the handle that the call names, if any.
@@ -59,33 +52,5 @@ impl Namespace {
                 tracing::debug!(%inode, %failure, "an access time was not updated");
             }
         }
-    }
-
-    /// What is known is told at once when no server answers. A leader that no data server has reported to yet says 0:
-    /// then too. Only a client that never knew waits.
-    pub(crate) async fn capacity(&self, at: InodeId) -> Result<Capacity, Errno> {
-        let at = if crate::engine::is_alias(at) { InodeId::ROOT } else { at };
-        let known = self.capacities.borrow().get(&at).copied();
-        let asking = self.meta.capacity(at);
-        let asked = match known {
-            Some(_) => tokio::time::timeout(CAPACITY_TIMEOUT, asking).await.ok(),
-            None => Some(asking.await),
-        };
-        let space = match (asked, known) {
-            (Some(Ok(mut new)), Some(known)) if new.space.total == 0 => {
-                new.space = known.space;
-                new
-            }
-            (Some(Ok(new)), _) => new,
-            (_, Some(known)) => known,
-            (Some(Err(failure)), None) => return Err(failure.into()),
-            (None, None) => return Err(MetaFailure::Unexpected("a statfs").into()),
-        };
-        let mut spaces = self.capacities.borrow_mut();
-        if spaces.len() >= SPACES_MAX {
-            spaces.clear();
-        }
-        spaces.insert(at, space);
-        Ok(space)
     }
 }

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `names` | creating, linking, removing and renaming |
 //! | `listing` | listings that can be resumed, and that end |
-//! | `attributes` | changing attributes; access times; free space |
+//! | `attributes` | changing attributes; access times |
+//! | `space` | free space |
 //! | `xattrs` | extended attributes, and the flags of chattr(1) |
 
 mod attributes;
 mod listing;
 mod names;
+mod space;
 mod xattrs;
 
 pub(crate) use listing::Listing;
@@ -18,7 +20,6 @@ pub(crate) use names::{NewInode, Rename};
 use super::{Contents, Files, is_alias};
 use crate::meta::{MetaClient, MetaFailure};
 use protocol::meta::{MetaReply, ReadOp};
-use protocol::quota::Capacity;
 use protocol::{Attr, EntryName, Errno, InodeId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -29,13 +30,12 @@ pub(crate) struct Namespace {
     meta: Rc<MetaClient>,
     files: Rc<Files>,
     contents: Rc<Contents>,
-    /// The last answers about free space, for times without servers.
-    capacities: RefCell<BTreeMap<InodeId, Capacity>>,
+    spaces: RefCell<BTreeMap<InodeId, space::KnownSpace>>,
 }
 
 impl Namespace {
     pub(super) fn new(meta: Rc<MetaClient>, contents: Rc<Contents>) -> Self {
-        Self { meta, files: contents.files().clone(), contents, capacities: RefCell::default() }
+        Self { meta, files: contents.files().clone(), contents, spaces: RefCell::default() }
     }
 
     pub(crate) async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, Errno> {

@@ -15,7 +15,7 @@ use protocol::{Errno, InodeId};
 
 /// Changes a directory's limits. A new quota needs that no lease below it lets a mount defer anything.
 pub(crate) fn set_quota(prep: &mut Prep<'_>, directory: InodeId, change: LimitsChange) -> Result<()> {
-    prep.directory(directory)?;
+    let mut inode = prep.directory(directory)?;
     let old = row::<Quota>(&prep.draft, &key::quota(directory))?;
     let limits = change.apply(old.map_or_else(Limits::default, |quota| quota.limits));
     if limits == Limits::default() {
@@ -34,6 +34,9 @@ pub(crate) fn set_quota(prep: &mut Prep<'_>, directory: InodeId, change: LimitsC
     }
     let fold = Some(fold(&prep.draft)?).filter(|fold| fold.is_complete).ok_or(MetaError::Busy)?;
     let used = fold.usage(&prep.draft, directory)?.ok_or(Errno::EIO)?;
+    // That recalls the directory's leases, under which mounts remember that there is no quota.
+    inode.attr.ctime = prep.time;
+    prep.put_inode(&inode);
     put_quota(prep, directory, Some(Quota { limits, used }))
 }
 
