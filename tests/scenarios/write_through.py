@@ -4,12 +4,13 @@ import fcntl
 import mmap
 import os
 import random
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from blocks import MIB, read_all
 from budgets import total
 from outages import zabfs
-from scenario import expect, main, sized, wait_until
+from scenario import expect, in_parallel, main, sized, wait_until
 
 
 def a_writer_reads_without_requests(a, b):
@@ -180,6 +181,23 @@ def small_reads_bring_a_hint(a, b, command):
             return "hint: -o write_through=always" in top.result().stdout
 
         wait_until("top suggests the option", is_hinted)
+
+
+def two_mounts_write_parts_of_pages(a, b):
+    """Each write keeps a page locked that the other mount's write has recalled."""
+
+    def write(path, side):
+        descriptor, stalls = os.open(path, os.O_RDWR), 0
+        for number in range(500):
+            began, offset, record = time.monotonic(), 2000 * (number * 7 % 50) + 1000 * side, b"%1000d" % number
+            os.pwrite(descriptor, record, offset)
+            expect(os.pread(descriptor, 1000, offset), record, "the record")
+            stalls += time.monotonic() - began > 0.5
+            assert stalls < 8, "the mounts wait for each other until a timeout"
+
+    assert "write_through=always" in (b.parent / ".zabfs/status").read_text()
+    (a / "f").write_bytes(b"x" * 100_000)
+    in_parallel((write, a / "f", 0), (write, b / "f", 1))
 
 
 def threads_share_a_growing_file(a, b):

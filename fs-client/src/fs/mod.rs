@@ -175,6 +175,10 @@ impl ZabFs {
         }
     }
 
+    pub(crate) fn write_through(&self) -> WriteThroughScope {
+        self.pages.writes_through.get()
+    }
+
     pub(crate) fn set_write_through(&self, scope: WriteThroughScope) {
         self.pages.writes_through.set(scope);
     }

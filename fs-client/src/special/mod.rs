@@ -485,6 +485,7 @@ impl ZabFs {
             + &text::reads(self.engine.files.read_counts())
             + &text::cache(self.meta.cache_usage())
             + &text::mode(self.meta.behind_usage(), self.engine.files.buffered_bytes())
+            + self.write_through().describe()
             + &self.stop_text()
             + &reminders.into_iter().map(|reminder| reminder + "\n").collect::<String>()
             + self.kernel.limitations().describe_sync()

@@ -101,5 +101,6 @@ fn always(scene: &Scene) -> anyhow::Result<()> {
         }
         stage.play_in(&format!("{mode}-turns"), "blocks", "two_mounts_use_a_database_in_turn", &[])?;
     }
-    Ok(())
+    stage.mounts[1] = scene.mount_with(&stage.cluster, "second", "cache=full")?;
+    stage.play("write_through", "two_mounts_write_parts_of_pages", &[])
 }

@@ -54,6 +54,11 @@ impl FilePages {
             || self.bare.comparisons.get() > 0
     }
 
+    /// Whether an [`OwnChange`] runs. One through the page cache may keep a page locked.
+    pub(super) fn has_own_change(&self) -> bool {
+        !self.bare.changing.borrow().is_empty()
+    }
+
     /// Whether the servers' bytes in `range` are about to change.
     fn is_changing(&self, range: &Range<u64>) -> bool {
         let touches = |other: &Range<u64>| other.start < range.end && range.start < other.end;

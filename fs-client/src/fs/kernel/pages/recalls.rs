@@ -43,11 +43,11 @@ impl ZabFs {
         }
     }
 
-    /// Returns when recalled pages are dropped, or that waits for a fill which waits for the other mount.
+    /// Returns when recalled pages are dropped, or that waits for a fill or a write which waits for the other mount.
     pub(super) async fn outwait_recall(&self, node: &FilePages) {
         let is_queued = || self.meta.lease_waits().iter().any(|wait| wait.subject == node.inode);
         while timeout(RECALL_POLL, node.cached_pages.wait_fresh()).await.is_err() {
-            if node.padding().is_filling(WHOLE_FILE) && is_queued() {
+            if (node.padding().is_filling(WHOLE_FILE) || node.has_own_change()) && is_queued() {
                 self.kernel.invalidate_attributes(self.node_id(node.inode));
                 return;
             }

@@ -47,6 +47,15 @@ impl Scope {
     pub(in crate::fs) fn is_on(self) -> bool {
         self != Self::None
     }
+
+    /// A line of the mount's status.
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::None => "",
+            Self::Suitable => "  write_through\n",
+            Self::All => "  write_through=always\n",
+        }
+    }
 }
 
 /// A write whose bytes are in the page cache already.
