@@ -54,6 +54,8 @@ mod scope;
 mod snapshots;
 #[path = "core/stale.rs"]
 mod stale;
+#[path = "core/tails.rs"]
+mod tails;
 #[path = "core/totals.rs"]
 mod totals;
 #[path = "core/trash.rs"]

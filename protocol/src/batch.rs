@@ -9,6 +9,8 @@ use crate::id::InodeId;
 use crate::lease::{Parts, Stamp};
 use crate::meta::WriteOp;
 use crate::name::EntryName;
+use crate::precondition::Precondition;
+use crate::qualifier::Qualifier;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -57,6 +59,44 @@ impl Deferred {
     pub fn new(op: WriteOp, time: Timestamp, created: Option<InodeId>) -> Self {
         Self { op, time, created }
     }
+}
+
+/// A synchronous change of a name that follows a batch in its transaction. Since [`TAILS`](crate::version::TAILS).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Tail {
+    /// A change for which [`changes_names`] holds. It must hold for none in the batch.
+    pub op: WriteOp,
+    /// As in [`Call::qualifier`](crate::call::Call::qualifier).
+    pub qualifier: Option<Qualifier>,
+    /// As in [`Request::ConditionalWrite`](crate::call::Request::ConditionalWrite).
+    pub preconditions: Vec<Precondition>,
+    /// A reserved number for the file that it creates. The session asks for the lease on that file.
+    pub created: Option<InodeId>,
+}
+
+impl Tail {
+    /// A tail with these fields.
+    pub fn new(
+        op: WriteOp,
+        qualifier: Option<Qualifier>,
+        preconditions: Vec<Precondition>,
+        created: Option<InodeId>,
+    ) -> Self {
+        Self { op, qualifier, preconditions, created }
+    }
+}
+
+/// Whether a change creates, removes or moves a name.
+pub fn changes_names(op: &WriteOp) -> bool {
+    matches!(
+        op,
+        WriteOp::Create { .. }
+            | WriteOp::Link { .. }
+            | WriteOp::Unlink { .. }
+            | WriteOp::Rmdir { .. }
+            | WriteOp::Rename { .. }
+    )
 }
 
 /// The answer to a [`Batch`].

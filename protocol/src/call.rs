@@ -3,7 +3,7 @@
 //! [`meta`](crate::meta)'s enums are closed, so new requests, replies and pushes are added here. A client that
 //! makes [`Call`]s (on a channel of kind [`CALLS`](crate::channel_kind::CALLS)) gets every push as a [`Notice`].
 
-use crate::batch::{Batch, Batched};
+use crate::batch::{Batch, Batched, Tail};
 use crate::coordination;
 use crate::id::{InodeId, SessionId};
 use crate::lease::{Fetch, Fetched, LeaseChange, Parts, Recall, Release, Renewed, Update, WriteGrant};
@@ -11,7 +11,7 @@ use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push, WriteOp};
 use crate::object;
 use crate::precondition::Precondition;
 use crate::qualifier::Qualifier;
-use crate::version::PRECONDITIONS;
+use crate::version::{PRECONDITIONS, TAILS};
 use crate::znode::{self, export};
 use serde::{Deserialize, Serialize};
 
@@ -46,6 +46,12 @@ impl Call {
         let request = match &self.request {
             Request::ExtendedBatch { sequence, low_water, batch, .. } if version < crate::version::TERMS => {
                 Request::Batch { sequence: *sequence, low_water: *low_water, batch: batch.clone() }
+            }
+            &Request::BatchWithTail { sequence, low_water, ref batch, ref extras, .. } if version < TAILS => {
+                let (batch, extras) = (batch.clone(), extras.clone());
+                let alone =
+                    Self::new(Request::ExtendedBatch { sequence, low_water, batch, extras }, self.ticket);
+                return alone.reduced_to(version).or(Some(alone));
             }
             &Request::ConditionalWrite { sequence, low_water, ref op, .. } if version < PRECONDITIONS => {
                 Request::Meta(MetaRequest::Write { sequence, low_water, op: op.clone() })
@@ -217,6 +223,20 @@ pub enum Request {
     History(crate::history::Mark),
     /// It needs no session. Since [`ACCIDENTS`](crate::version::ACCIDENTS) → [`MetaReply::Done`]
     Testify(crate::history::store::Testimony),
+    /// [`Self::ExtendedBatch`] and a tail in one transaction. It is never queued, and after an error neither has taken effect.
+    /// Since [`TAILS`] → [`Reply::BatchedWithTail`]. Before the cluster's upgrade is finished, the tail is ignored.
+    BatchWithTail {
+        /// As there.
+        sequence: u64,
+        /// As there.
+        low_water: u64,
+        /// The batch.
+        batch: Batch,
+        /// The extras.
+        extras: crate::terms::Extras,
+        /// The tail.
+        tail: Box<Tail>,
+    },
 }
 
 /// A successful answer to a [`Call`].
@@ -282,6 +302,8 @@ pub enum Reply {
     History(crate::history::Standing),
     /// An access key, if it exists.
     AccessKeyWithTerms(Option<Box<(object::AccessKey, Option<object::KeyTerms>)>>),
+    /// [`Self::BatchedWithTerms`], and for the tail what [`Self::Changed`] has. The update also names the batch's inodes.
+    BatchedWithTail(Batched, crate::terms::Terms, Box<(MetaReply, Option<Update>)>),
 }
 
 /// What travels back.

@@ -164,7 +164,7 @@ fn mounts_that_lose_deferred_changes_keep_a_prefix_and_report_it() {
     let (mut total, _) = LOSSES.total(0..worlds);
     let mounts = total.mounts;
     assert!(mounts.audits >= worlds && mounts.lost >= worlds, "mounts lose too little: {mounts:?}");
-    assert!(mounts.evictions > 0 && mounts.allowed > 0, "{mounts:?}");
+    assert!(mounts.evictions > 0 && mounts.allowed > 0 && mounts.tails > 0, "{mounts:?}");
     // Some situations are so rare that the first worlds may have none.
     for seed in worlds..4 * worlds {
         if total.exercised.missing().iter().any(|name| NEED_LOSSES.contains(&name.as_str())) {

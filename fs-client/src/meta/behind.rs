@@ -1,5 +1,6 @@
 //! The driver of [write-behind](crate::core::behind): deferring changes, sending batches, and the barriers before everything else.
 
+use super::tails::Tails;
 use super::{Attempt, MetaClient, MetaFailure, Qualified};
 use crate::backoff::Backoff;
 use crate::core::behind::{Behind, Dropped, Extents, Prediction, Staged, Step, Usage, Verdict};
@@ -37,6 +38,7 @@ pub(super) struct Deferring {
     sleeps_until: Cell<Duration>,
     /// Changes of locks pass their barriers one at a time, in order of arrival.
     lock_turn: Mutex<()>,
+    pub(super) tails: Tails,
 }
 
 impl Deferring {
@@ -53,6 +55,11 @@ impl Deferring {
             self.wake.notify_one();
         }
         result
+    }
+
+    pub(super) fn begin_change<'a>(&'a self, targets: &'a Targets) -> Changing<'a> {
+        self.change(|core| core.begin_change(targets));
+        Changing(self, targets)
     }
 }
 
@@ -133,16 +140,20 @@ impl MetaClient {
         if let (Order::Everything, Some(buffers)) = (targets.order(), self.buffer_owner()) {
             buffers.drain_writes().await;
         }
-        let batch = self.behind.change(|core| {
-            core.begin_change(targets);
-            core.newest_batch()
-        });
-        let changing = Changing(&self.behind, targets);
-        self.commit_batch(batch).await?;
+        let changing = self.behind.begin_change(targets);
+        self.commit_deferred().await?;
         if !targets.names().is_empty() {
-            self.announce_handles(|inode| self.behind.get().has_lease(inode));
+            self.announce_leased_handles();
         }
         Ok(Some(changing))
+    }
+
+    /// This has to precede a change that may remove a name.
+    pub(super) fn announce_leased_handles(&self) {
+        self.announce_handles(|inode| {
+            let core = self.behind.get();
+            core.has_lease(inode) || core.is_creating(inode)
+        });
     }
 
     /// Tells the leader of handles that were opened under write-behind leases.
@@ -153,6 +164,12 @@ impl MetaClient {
         self.send_releases();
     }
 
+    fn may_use_leases(&self, generation: Option<u64>) -> bool {
+        self.copies().is_some()
+            && !self.is_stopped()
+            && generation.is_none_or(|generation| generation == self.generation())
+    }
+
     /// Repeats `decide` while its obstacles can be removed. Nothing is awaited after it has succeeded.
     async fn clear_way<T>(
         &self,
@@ -161,10 +178,7 @@ impl MetaClient {
     ) -> Result<Option<T>, MetaFailure> {
         let mut asks = 0;
         for _ in 0..TRIES_MAX {
-            if self.copies().is_none()
-                || self.is_stopped()
-                || generation.is_some_and(|generation| generation != self.generation())
-            {
+            if !self.may_use_leases(generation) {
                 break;
             }
             let progress = self.behind.progress.notified();
@@ -183,12 +197,14 @@ impl MetaClient {
         Ok(None)
     }
 
-    /// Acknowledges a change without the leader, if leases allow. A creation's handle is open afterwards.
+    /// Acknowledges a change without the leader if leases allow, or else as a batch's tail. A creation's handle is open
+    /// afterwards.
     pub(crate) async fn defer(
         &self,
         generation: Option<u64>,
-        Qualified { op, qualifier, preconditions, .. }: &Qualified,
+        change: &Qualified,
     ) -> Result<Option<MetaReply>, MetaFailure> {
+        let Qualified { op, qualifier, preconditions, .. } = change;
         self.check_privilege(op)?;
         // A reference is announced with the batch, if the kernel has not dropped it by then.
         let is_open = |inode| {
@@ -198,7 +214,13 @@ impl MetaClient {
         let deferring = self.clear_way(generation, |core, now, may_ask| {
             core.defer(now, (op, *qualifier, preconditions), may_ask, is_open)
         });
-        let Some(prediction) = deferring.await? else { return Ok(None) };
+        let Some(prediction) = deferring.await? else {
+            return if self.may_use_leases(generation) {
+                Box::pin(self.behind.tails.submit(self, change)).await
+            } else {
+                Ok(None)
+            };
+        };
         self.follow_prediction(&prediction);
         if let (WriteOp::Create { handle: Some(handle), .. }, Some(attr)) = (op, prediction.attr) {
             self.cover_handle(attr.inode, *handle);
@@ -240,7 +262,7 @@ impl MetaClient {
     /// For how long the kernel may use these attributes, if a write-behind lease decides that.
     pub(super) fn lend_leased_attr(&self, now: Duration, attr: &Attr) -> Option<Duration> {
         let copies = self.copies()?;
-        if copies.is_buffered(attr.inode) {
+        if copies.is_buffered(attr.inode) || copies.is_brief(now, attr.inode) {
             return Some(Duration::ZERO);
         }
         let is_current = copies.attr(attr.inode)?.0 == *attr;
@@ -392,6 +414,9 @@ impl MetaClient {
             let (cache, now) = (self.cache.borrow(), os::boottime());
             batch.returns.iter_mut().for_each(|(inode, kept)| *kept = cache.parts_in_use(now, *inode));
         }
+        if self.behind.tails.send(self, generation, &batch, &extras).await {
+            return;
+        }
         loop {
             let call = |sequence, low_water| {
                 let (batch, extras) = (batch.clone(), extras.clone());
@@ -446,6 +471,7 @@ impl MetaClient {
     /// The session is lost: what was deferred is dropped, and reported.
     pub(super) fn lose_deferred(&self) {
         let dropped = self.behind.change(Behind::lose);
+        self.behind.tails.lose();
         self.behind.progress.notify_waiters();
         if let Some(buffers) = self.buffer_owner().filter(|_| !dropped.inodes.is_empty()) {
             buffers.lose_changes(dropped);

@@ -176,18 +176,26 @@ impl MetaClient {
         // The cache is about to forget the names that it has moved.
         self.notice_lapses();
         match response {
-            _ if !self.writes_behind() => {}
-            Ok(Reply::Batched(batched)) => return self.batch_committed(batched, None),
-            Ok(Reply::BatchedWithTerms(batched, terms)) => return self.batch_committed(batched, Some(terms)),
-            Ok(
-                Reply::Changed(_, Some(update))
-                | Reply::Leased(_, Some(update))
-                | Reply::LeasedWithStamp(_, Some(update), _),
-            ) => {
-                self.behind.change(|core| core.follow(os::boottime(), self.attachments(), targets, update));
+            Ok(Reply::Batched(batched)) => self.batch_committed(batched, None),
+            Ok(Reply::BatchedWithTerms(batched, terms) | Reply::BatchedWithTail(batched, terms, _)) => {
+                self.batch_committed(batched, Some(terms));
             }
-            Ok(Reply::Queued(_)) | Err(_) => {}
-            Ok(_) => self.behind.change(|core| core.doubt(self.attachments(), targets)),
+            _ => {}
+        }
+        // `None` if the change has not taken effect.
+        let effect = match response {
+            Ok(
+                Reply::Changed(_, update) | Reply::Leased(_, update) | Reply::LeasedWithStamp(_, update, _),
+            ) => Some(update.as_ref()),
+            Ok(Reply::BatchedWithTail(.., tail)) => Some(tail.1.as_ref()),
+            Ok(Reply::Queued(_) | Reply::Batched(_) | Reply::BatchedWithTerms(..)) | Err(_) => None,
+            Ok(_) => Some(None),
+        };
+        if let Some(update) = effect.filter(|_| self.writes_behind()) {
+            self.behind.change(|core| match update {
+                Some(update) => core.follow(os::boottime(), self.attachments(), targets, update),
+                None => core.doubt(self.attachments(), targets),
+            });
         }
         let mut cache = self.cache.borrow_mut();
         if let (Ok(Reply::Leased(grant, _) | Reply::LeasedWithStamp(grant, ..)), Some(inode)) =
@@ -196,17 +204,13 @@ impl MetaClient {
             self.note_fence(grant.fence);
             cache.set_written(inode, grant.mode != WriteMode::None);
         }
-        let lent = match response {
-            Ok(
-                Reply::Changed(_, Some(update))
-                | Reply::Leased(_, Some(update))
-                | Reply::LeasedWithStamp(_, Some(update), _),
-            ) => {
+        let lent = match effect {
+            Some(Some(update)) => {
                 self.note_fence(update.stamp.fence);
                 cache.follow(os::boottime(), targets, update)
             }
-            Ok(Reply::Queued(_)) | Err(_) => Vec::new(),
-            Ok(_) => cache.doubt(targets),
+            Some(None) => cache.doubt(targets),
+            None => Vec::new(),
         };
         cache.end_change(targets);
         drop(cache);

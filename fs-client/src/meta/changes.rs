@@ -166,6 +166,7 @@ impl MetaClient {
     /// Closes a handle; returns when that is acknowledged or the session is lost.
     pub async fn close_file(self: &Rc<Self>, inode: InodeId, handle: u64, release_hold: bool) {
         self.state.borrow_mut().handles.remove(&handle);
+        self.behind.change(|core| core.note_close(crate::os::boottime(), inode));
         let is_local = self.cache.borrow_mut().close(inode, handle);
         if self.session().is_none() || (is_local && !release_hold) {
             return;

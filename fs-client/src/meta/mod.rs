@@ -55,6 +55,7 @@ pub mod search;
 mod settings;
 mod snapshot;
 pub mod status;
+mod tails;
 mod waits;
 mod xattrs;
 pub mod znodes;
@@ -387,9 +388,13 @@ impl MetaClient {
             return;
         }
         let Some(session) = self.state.borrow_mut().session.take() else { return };
+        let next = match self.is_exclusive() {
+            true => "this exclusive mount has STOPPED, and refuses changes until it is unmounted",
+            false => "a new session is opened",
+        };
         tracing::warn!(
             session = %session.id,
-            "The session is lost: {why}. What was in flight fails with EIO, locks are gone; a new session is opened."
+            "The session is lost: {why}. What was in flight fails with EIO, locks are gone; {next}."
         );
         {
             let mut state = self.state.borrow_mut();

@@ -83,6 +83,7 @@ impl Ordered {
             | Request::ChangeLease { low_water: said, .. }
             | Request::Batch { low_water: said, .. }
             | Request::ExtendedBatch { low_water: said, .. }
+            | Request::BatchWithTail { low_water: said, .. }
             | Request::Coordinate { low_water: said, .. }
             | Request::ChangeObjects { low_water: said, .. }
             | Request::ChangeZnodes { low_water: said, .. } = &mut Rc::make_mut(&mut entry.request).request
@@ -145,6 +146,7 @@ fn numbers(call: &Call) -> Option<(u64, u64)> {
         | Request::ChangeLease { sequence, low_water, .. }
         | Request::Batch { sequence, low_water, .. }
         | Request::ExtendedBatch { sequence, low_water, .. }
+        | Request::BatchWithTail { sequence, low_water, .. }
         | Request::Coordinate { sequence, low_water, .. }
         | Request::ChangeObjects { sequence, low_water, .. }
         | Request::ChangeZnodes { sequence, low_water, .. } => Some((sequence, low_water)),

@@ -201,9 +201,10 @@ fn summary(total: &Counts, decided: Decided, simulated_ms: u64, worlds: u64, too
         "mounts: {calls} system calls, {cache_hits} hits in kernel caches, {invalidations} invalidations, {orphan_reads} reads of \
          unlinked files, {unknown} changes without a result"
     );
-    let MountCounts { batches, staged, allowed, recalls, cached_reads, audits, lost, .. } = total.mounts;
+    let MountCounts { batches, tails, staged, allowed, recalls, cached_reads, audits, lost, .. } =
+        total.mounts;
     println!(
-        "cache=full: {batches} deferred batches, {allowed} of them below a quota, {staged} staged files, {recalls} recalls of \
+        "cache=full: {batches} deferred batches, {allowed} of them below a quota, {tails} with a tail, {staged} staged files, {recalls} recalls of \
          write-behind leases, {cached_reads} reads through the page cache, {audits} private trees checked after a lost session, {lost} changes lost in them"
     );
     println!("invariants of mounts that were not exercised: {:?}", total.exercised.missing());

@@ -1,6 +1,8 @@
 //! How write-behind leases begin, follow synchronous changes, and end.
 
 use super::policy::COLD_ENTRIES;
+use super::stream::Pending;
+use super::tails::BRIEF_FOR;
 use super::xattrs::Knowledge;
 use super::{BYTES_MAX, Behind, LEASES_MAX, Lease, Moment, State, Step};
 use crate::core::cache::Targets;
@@ -40,6 +42,7 @@ impl Lease {
             pool: terms.map(|terms| terms.pool),
             is_fresh: false,
             ticket: None,
+            brief_until: Duration::ZERO,
             inline_limit: grant.inline_limit,
             inline: grant.inline.map(Vec::from),
             names: grant.name.into_iter().collect(),
@@ -99,6 +102,15 @@ impl Behind {
         batch
     }
 
+    /// The next reserved inode number. There must be one.
+    pub(super) fn take_number(&mut self) -> InodeId {
+        let numbers = self.numbers.front_mut().expect("it was checked");
+        let inode = InodeId(numbers.next().expect("no empty range is kept"));
+        self.numbers.retain(|range| !range.is_empty());
+        self.top_up_numbers();
+        inode
+    }
+
     /// The leader keeps two ranges, so the older one must be used up.
     pub(super) fn top_up_numbers(&mut self) {
         let left: u64 = self.numbers.iter().map(|range| range.end - range.start).sum();
@@ -130,9 +142,11 @@ impl Behind {
 
     /// Another session waits for one inode, or for all. Returns the files whose buffers have to be drained.
     pub(crate) fn recall(&mut self, now: Duration, inode: Option<InodeId>) -> Vec<InodeId> {
-        if self.stream.is_in_flight && !self.stream.sealed[0].batch.wanted.is_empty() {
+        let brings_leases = |first: &Pending| !first.batch.wanted.is_empty() || first.created.is_some();
+        if self.stream.is_in_flight && brings_leases(&self.stream.sealed[0]) {
             self.early_recalls.insert(inode);
         }
+        inode.into_iter().for_each(|inode| self.note_demand(now, inode));
         let mut inodes = inode.map_or_else(|| self.leases.keys().copied().collect(), |inode| vec![inode]);
         inodes.iter().for_each(|inode| self.give_up(*inode, true));
         inode.into_iter().for_each(|inode| self.policy.pause_briefly(now, inode));
@@ -147,6 +161,14 @@ impl Behind {
     /// Returns the idle leases; if there are too many, also the older half and the large ones.
     fn sweep(&mut self, now: Duration) {
         self.swept_at = now;
+        self.return_closed();
+        if self.leases.is_empty()
+            && self.stream.sealed.is_empty()
+            && self.staging.is_held()
+            && self.staging.is_idle(now)
+        {
+            self.ask_for_terms();
+        }
         let held = || {
             self.leases.values().filter(|lease| lease.state == State::Held && lease.buffered_since.is_none())
         };
@@ -175,6 +197,7 @@ impl Behind {
             self.sweep(now);
         }
         if self.stream.sealed.is_empty() && self.stream.due().is_some_and(|due| now >= due) {
+            self.return_closed();
             self.seal();
         }
         if self.stream.is_held_up() {
@@ -187,7 +210,7 @@ impl Behind {
             (extras.quotas, extras.staging) = (quotas, self.staging_wish(now));
             return Step::Send(first, extras);
         }
-        if self.leases.is_empty() && self.stream.open.is_empty() {
+        if self.leases.is_empty() && self.stream.open.is_empty() && !self.staging.is_held() {
             return Step::Rest;
         }
         Step::Wait(self.stream.due().unwrap_or(Duration::MAX).min(self.swept_at + SWEEP_EVERY))
@@ -243,7 +266,14 @@ impl Behind {
         self.follow_staging(terms.and_then(|terms| terms.staging.as_ref()));
         for (index, grant) in batched.grants.iter().enumerate() {
             let inode = grant.attr.inode;
-            let lease = Lease::new(now, at, grant.clone(), terms.and_then(|terms| terms.grants.get(index)));
+            let mut lease =
+                Lease::new(now, at, grant.clone(), terms.and_then(|terms| terms.grants.get(index)));
+            if let Some(new) = pending.created.filter(|new| new.inode == inode) {
+                lease.brief_until = now + BRIEF_FOR;
+                lease.is_fresh = lease.attr.size == 0 && lease.inline.is_some();
+                lease.ticket = new.ticket.filter(|_| self.staging.is_held());
+                self.was_file_refused = false;
+            }
             self.insert(Lease { is_stale: at < self.newest_update, ..lease });
             if at < self.newest_update || recalled.contains(&Some(inode)) || recalled.contains(&None) {
                 self.give_up(inode, true);
@@ -276,6 +306,10 @@ impl Behind {
         let at = (attachment, update.stamp.number);
         self.newest_update = self.newest_update.max(at);
         for item in &update.items {
+            // The update of a tail also names the inodes of its batch, which may have changed again.
+            if self.last_batch(item.attr.inode) > 0 {
+                continue;
+            }
             self.clock.raise(item.attr.ctime);
             self.edit(item.attr.inode, |lease| {
                 if lease.updated_at < at {

@@ -17,6 +17,7 @@
 //! | `leases` | grants, updates, recalls and returns |
 //! | `allowances` | room below quotas |
 //! | `staging` | new files whose size enters the stream while their chunk is written |
+//! | `tails` | synchronous changes that share a batch's commit |
 //! | `xattrs` | extended attributes and ACLs of leased inodes |
 //! | `loss` | what is dropped with the session |
 //! | `policy` | which leases are worth asking for |
@@ -32,6 +33,7 @@ mod policy;
 mod predict;
 mod staging;
 mod stream;
+mod tails;
 #[cfg(test)]
 mod tests;
 mod xattrs;
@@ -41,6 +43,7 @@ pub(crate) use loss::{Dropped, DroppedChange, Place, Unsent};
 pub(crate) use predict::{Prediction, Verdict};
 pub(crate) use staging::{Replacement, Staged};
 pub(crate) use stream::Step;
+pub(crate) use tails::Carrier;
 pub(crate) use xattrs::Xattrs;
 
 use super::cache::{Name, Targets};
@@ -95,6 +98,8 @@ struct Lease {
     /// It is a file that this session has created, and that never had a byte. With a ticket it can be staged.
     is_fresh: bool,
     ticket: Option<Ticket>,
+    /// It came with a tail, and ends if the file is closed before then.
+    brief_until: Duration,
     inline_limit: u32,
     inline: Option<Vec<u8>>,
     /// Those of its names that are known.
@@ -182,6 +187,10 @@ pub(crate) struct Behind {
     changing_inodes: BTreeMap<InodeId, u32>,
     changing_names: BTreeMap<Name, u32>,
     buffered: BTreeSet<(Duration, InodeId)>,
+    /// Files with brief leases that were closed since the last batch.
+    closed: BTreeSet<InodeId>,
+    /// The last tail that asked for a new file did not get it.
+    was_file_refused: bool,
     /// Recalls that may have overtaken the grants of the batch in flight; `None` stands for all inodes.
     early_recalls: BTreeSet<Option<InodeId>>,
     newest_update: Moment,
@@ -309,6 +318,11 @@ impl Behind {
 
     pub(crate) fn is_committed(&self, batch: u64) -> bool {
         batch <= self.stream.committed
+    }
+
+    /// The batch that is in flight, or leaves next.
+    pub(crate) fn oldest_batch(&self) -> u64 {
+        self.stream.committed + 1
     }
 
     /// Has everything up to `batch` sent at once.

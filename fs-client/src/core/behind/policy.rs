@@ -24,6 +24,8 @@ const TRACKED_MAX: usize = 4096;
 
 /// Stands for all entries that are changed without having a lease.
 pub(super) const COLD_ENTRIES: InodeId = InodeId(0);
+/// Stands for all files that are created in directories without a lease.
+pub(super) const NEW_FILES: InodeId = InodeId(u64::MAX);
 
 #[derive(Clone, Copy, Default)]
 struct Streak {
@@ -77,6 +79,20 @@ impl Policy {
         let streak = self.streak(inode);
         let pause = (streak.pause * 3 / 2).clamp(FIRST_PAUSE, PAUSE);
         *streak = Streak { paused_until: now + pause, pause, ..Streak::default() };
+    }
+
+    /// The next refusal counts as the first.
+    pub(super) fn note_success(&mut self, inode: InodeId) {
+        self.streaks.entry(inode).and_modify(|streak| streak.pause = Duration::ZERO);
+    }
+
+    pub(super) fn is_paused(&self, now: Duration, inode: InodeId) -> bool {
+        self.streaks.get(&inode).is_some_and(|streak| now < streak.paused_until)
+    }
+
+    /// Whether its lease was refused or recalled.
+    pub(super) fn is_shared(&self, inode: InodeId) -> bool {
+        self.streaks.get(&inode).is_some_and(|streak| !streak.pause.is_zero())
     }
 
     /// How many siblings to ask for with an entry.

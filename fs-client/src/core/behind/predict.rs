@@ -370,10 +370,7 @@ impl Behind {
         (parent, name): (InodeId, &EntryName),
         node: &NewNode,
     ) -> InodeId {
-        let numbers = self.numbers.front_mut().expect("it was checked");
-        let inode = InodeId(numbers.next().expect("no empty range is kept"));
-        self.numbers.retain(|range| !range.is_empty());
-        self.top_up_numbers();
+        let inode = self.take_number();
         let directory = &self.leases[&parent];
         let mut attr = attr_rules::created(&directory.attr, node, inode, change.time);
         // Without a default ACL the umask applies.

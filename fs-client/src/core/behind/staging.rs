@@ -35,6 +35,15 @@ pub(super) struct Staging {
 }
 
 impl Staging {
+    /// Whether the leader has granted it.
+    pub(super) fn is_held(&self) -> bool {
+        self.chunk_size > 0
+    }
+
+    pub(super) fn is_idle(&self, now: Duration) -> bool {
+        self.wanted.is_none_or(|(_, at)| now >= at + IDLE_MAX)
+    }
+
     /// For an inode number that is used now.
     pub(super) fn take_ticket(&mut self, inode: InodeId) -> Option<Ticket> {
         self.tickets.pop_front_if(|(number, _)| *number == inode).map(|(_, ticket)| ticket)
@@ -175,6 +184,11 @@ impl Behind {
             if std::mem::take(&mut self.staging.chunk_size) > 0 {
                 self.staging.tickets.clear();
                 self.leases.values_mut().for_each(|lease| lease.ticket = None);
+                self.stream
+                    .sealed
+                    .iter_mut()
+                    .flat_map(|batch| &mut batch.created)
+                    .for_each(|new| new.ticket = None);
             }
             return;
         };

@@ -39,6 +39,7 @@ pub(super) struct Pending {
     pub(super) unwritten: usize,
     /// Those staged files that have to be durable before it leaves.
     pub(super) replacements: Vec<super::Replacement>,
+    pub(super) created: Option<super::tails::NewFile>,
     /// It is sent for the terms in its answer, if for nothing else.
     pub(super) wants_terms: bool,
     bytes: usize,

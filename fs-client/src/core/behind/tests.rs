@@ -254,6 +254,7 @@ fn a_write_across_buffered_runs_is_sent_in_one_piece() {
     assert_eq!(extents.into_runs().collect::<Vec<_>>(), [(0, "axxxxxc".into()), (9, "d".into())]);
 }
 
+mod tails;
 mod terms;
 
 #[test]

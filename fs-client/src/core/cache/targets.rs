@@ -41,6 +41,11 @@ impl Targets {
         Self { order: Order::None, ..Self::default() }
     }
 
+    /// The same for a change that is sent with the batch that it would wait for.
+    pub(crate) fn of_tail(&self) -> Self {
+        Self { order: Order::None, ..self.clone() }
+    }
+
     pub(crate) fn of(op: &WriteOp) -> Self {
         let ordered = Self { order: Order::Stream, ..Self::default() };
         let named = |names: &[(&InodeId, &EntryName)]| Self {

@@ -85,6 +85,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::ExtendedBatch { sequence, low_water, batch, extras } => self.tree(|_, cx| {
                 run_once(cx, numbered(sequence, low_water), CommitBatch::new(&batch, Some(&extras)))
             }),
+            Request::BatchWithTail { sequence, low_water, batch, extras, tail } => self.tree(|_, cx| {
+                // Others may be waiting for the batch, so it must not wait for them.
+                let numbered = Numbered { waiting: Waiting::Refused, ..numbered(sequence, low_water) };
+                let commit = CommitBatch::new(&batch, Some(&extras)).with_tail(cx, &tail);
+                run_once(cx, numbered, commit)
+            }),
             Request::Reassert(leases) => self.tree(|_, cx| leases::reassert(cx, client, leases)),
             Request::Renew { low_water } => self.tree(|_, cx| leases::begin_renewal(cx, client, low_water)),
             Request::Fetch(fetch) => self.tree(|_, cx| leases::begin_fetch(cx, client, fetch, ticket)),
@@ -215,6 +221,7 @@ pub(crate) fn call_label(request: &Request) -> &'static str {
     match request {
         Request::Meta(request) => request_label(request),
         Request::ConditionalWrite { op, .. } => write_label(op),
+        Request::BatchWithTail { tail, .. } => write_label(&tail.op),
         Request::Fetch(Fetch::Attributes(_)) => "getattr",
         Request::Fetch(Fetch::Entry { .. }) => "lookup",
         Request::Fetch(Fetch::Entries { .. }) => "readdir",

@@ -10,7 +10,7 @@ use protocol::{Errno, SessionId};
 
 impl Prep<'_> {
     /// As [`execute`](Self::execute). The change's own errors come first, as `EEXIST` precedes `EACCES` on Linux.
-    pub(super) fn execute_if(
+    pub(in crate::tree) fn execute_if(
         &mut self,
         session: SessionId,
         (op, qualifier): (&WriteOp, Option<Qualifier>),

@@ -26,7 +26,9 @@ pub(crate) fn with_tickets(replica: &mut AnyReplica<'_>, client: ClientId, mut r
         // A page of entries may have views of files that only root may read.
         fetched.items.iter_mut().for_each(|item| drop(item.view.take_if(|view| lacks(replica, view, READ))));
     }
-    if let Reply::BatchedWithTerms(_, Terms { staging, .. }) = &mut reply {
+    if let Reply::BatchedWithTerms(_, Terms { staging, .. })
+    | Reply::BatchedWithTail(_, Terms { staging, .. }, _) = &mut reply
+    {
         let key = replica.ticket_key()?;
         staging.take_if(|_| key.is_none());
         for ((inode, ticket), key) in

@@ -33,6 +33,8 @@ pub struct MountCounts {
     pub batches: u64,
     /// Staged files in them.
     pub staged: u64,
+    /// Synchronous changes that were sent with a batch.
+    pub tails: u64,
     /// Batches that were sent with an allowance below a quota.
     pub allowed: u64,
     /// Recalls of write-behind leases.
@@ -67,6 +69,7 @@ impl MountCounts {
         self.invalidations += other.invalidations;
         self.orphan_reads += other.orphan_reads;
         self.staged += other.staged;
+        self.tails += other.tails;
         self.allowed += other.allowed;
         self.unknown += other.unknown;
         self.batches += other.batches;

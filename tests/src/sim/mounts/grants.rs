@@ -26,7 +26,9 @@ impl Grants {
         {
             self.leases.entry(view.attr.inode).or_insert(grant.fence);
         }
-        if let Ok(Reply::BatchedWithTerms(batched, terms)) = response {
+        if let Ok(Reply::BatchedWithTerms(batched, terms) | Reply::BatchedWithTail(batched, terms, _)) =
+            response
+        {
             for (inode, _) in terms.staging.iter().flat_map(|staging| &staging.tickets) {
                 self.tickets.entry(*inode).or_insert(batched.stamp.fence);
             }
@@ -40,7 +42,9 @@ impl Grants {
         {
             self.leases.remove(&change.inode);
         }
-        if let Request::ExtendedBatch { batch, extras, .. } = &call.request {
+        if let Request::ExtendedBatch { batch, extras, .. } | Request::BatchWithTail { batch, extras, .. } =
+            &call.request
+        {
             for change in &batch.changes {
                 if let WriteOp::CommitWrite { inode, .. } = change.op {
                     self.tickets.remove(&inode);

@@ -163,10 +163,15 @@ impl World {
         let asked = asked.map_err(|error| format!("a mount's request does not decode: {error}"))?;
         if let Asked::Call(call) = &asked {
             link.endpoint.grants.borrow_mut().called(call);
-            let is_batch = matches!(&call.request, call::Request::ExtendedBatch { batch, .. } if !batch.changes.is_empty());
-            self.mounts.env.counts.borrow_mut().batches += u64::from(is_batch);
-            if let call::Request::ExtendedBatch { batch, extras, .. } = &call.request {
+            let mut is_batch = false;
+            if let call::Request::ExtendedBatch { batch, extras, .. }
+            | call::Request::BatchWithTail { batch, extras, .. } = &call.request
+            {
                 let mut counts = self.mounts.env.counts.borrow_mut();
+                let has_tail = matches!(call.request, call::Request::BatchWithTail { .. });
+                is_batch = !batch.changes.is_empty() || has_tail;
+                counts.batches += u64::from(is_batch);
+                counts.tails += u64::from(has_tail);
                 let staged =
                     batch.changes.iter().filter(|change| matches!(change.op, WriteOp::CommitWrite { .. }));
                 counts.staged += staged.count() as u64;

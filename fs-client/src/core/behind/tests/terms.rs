@@ -9,7 +9,7 @@ use protocol::ticket::Ticket;
 const POOL: PoolId = PoolId(1);
 
 impl Behind {
-    fn answer_with(&mut self, mut batched: Batched, terms: &Terms) {
+    pub(super) fn answer_with(&mut self, mut batched: Batched, terms: &Terms) {
         batched.digest = self.stream.sealed[0].digest;
         batched.stamp.number = self.stream.committed + 1;
         self.committed(NOW, 1, (&batched, Some(terms)));

@@ -79,6 +79,32 @@ fn add_contents(state: &dyn View, inode: &Inode, grant: &mut Grant) -> Result<us
     Ok(rows.iter().map(|(row, _)| row.len()).sum())
 }
 
+fn may_grant(cx: &Context<'_>, session: SessionId) -> Result<bool> {
+    // Without a leader lease clocks are not trusted, and a mount could not tell that its session still lives.
+    Ok(cx.quorum.lease_valid()
+        && !cx.replica.room.is_short()
+        && cx.now.ms >= cx.leases.write_behind_from
+        && Shutdown::load(&cx.replica.machine.proposed())?.is_none()
+        && cx.leases.table.unknown(cx.now.ms, Some(session)).is_none())
+}
+
+/// Whether a file that is created in `parent` can be leased at once, whoever uses that directory.
+pub(super) fn may_lease_new_file(cx: &Context<'_>, session: SessionId, parent: InodeId) -> Result<bool> {
+    let state = cx.replica.machine.proposed();
+    let Some(directory) = load::<Inode>(&state, &key::inode(parent))? else { return Ok(false) };
+    Ok(may_grant(cx, session)? && suits_deferring(cx, &state, &directory, true)?)
+}
+
+/// Whether an inode's place and kind allow deferred changes.
+fn suits_deferring(cx: &Context<'_>, state: &dyn View, inode: &Inode, has_terms: bool) -> Result<bool> {
+    Ok(inode.attr.nlink > 0
+        && !cx.leases.scarcity.has(inode.pool)
+        && flags(state, inode.attr.inode)? == Flags::NONE
+        && !is_exported(state, inode)?
+        && !is_restricted(cx, state, inode, !has_terms)?
+        && !has_watcher(state, inode, cx.replica.machine.time(cx.now.wall))?)
+}
+
 /// Those of the wanted leases that can be granted. Below a quota that takes terms.
 pub(super) fn choose_grants(
     cx: &Context<'_>,
@@ -86,13 +112,7 @@ pub(super) fn choose_grants(
     batch: &Batch,
     has_terms: bool,
 ) -> Result<Vec<Granted>> {
-    let leases = &cx.leases;
-    // Without a leader lease clocks are not trusted, and a mount could not tell that its session still lives.
-    let may_grant = cx.quorum.lease_valid()
-        && !cx.replica.room.is_short()
-        && cx.now.ms >= leases.write_behind_from
-        && (batch.wanted.is_empty() || Shutdown::load(&cx.replica.machine.proposed())?.is_none())
-        && leases.table.unknown(cx.now.ms, Some(session)).is_none();
+    let may_grant = !batch.wanted.is_empty() && may_grant(cx, session)?;
     let (state, mut granted) = (cx.replica.machine.proposed(), Vec::<Granted>::new());
     for (id, count) in batch.wanted.iter().take(if may_grant { GRANTS_MAX } else { 0 }) {
         let Some(covers_names) = is_unused(cx, &state, (session, has_terms), *id)? else { continue };
@@ -118,21 +138,16 @@ fn is_unused(
 ) -> Result<Option<bool>> {
     let (leases, now) = (&cx.leases, cx.now.ms);
     let Some(inode) = load::<Inode>(state, &key::inode(id))? else { return Ok(None) };
-    let is_unused = inode.attr.nlink > 0
-        && !cx.leases.scarcity.has(inode.pool)
-        && leases.table.holders(id, Parts::CONTENTS, Some(session)).is_empty()
+    let is_unused = leases.table.holders(id, Parts::CONTENTS, Some(session)).is_empty()
         && leases.table.recalled(id, session) == Parts::NONE
         && leases.queues.ahead(id, None).is_none()
         && !leases.contention.is_used_in_turn(now, id)
         && holder(state, id)?.is_none()
         && writers(state, &inode)?.iter().all(|writer| *writer == session)
         && !cx.replica.machine.open.is_running_elsewhere(session, id)
-        && flags(state, id)? == Flags::NONE
-        && !is_exported(state, &inode)?
         && !could_not_write(cx, state, session, &inode)?
         && !is_passed_through(cx, state, session, &inode)?
-        && !is_restricted(cx, state, &inode, !has_terms)?
-        && !has_watcher(state, &inode, cx.replica.machine.time(cx.now.wall))?;
+        && suits_deferring(cx, state, &inode, has_terms)?;
     Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
 }
 

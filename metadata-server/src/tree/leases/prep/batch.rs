@@ -10,9 +10,9 @@ use crate::cluster::interface::cluster_version;
 use crate::state::machine::AHEAD_MAX_S;
 use crate::state::{Result, StoreError, View, encode, key, load};
 use crate::tree::{Prep, coordination, quota, znode};
-use protocol::batch::{self, Batch, Deferred};
+use protocol::batch::{self, Batch, Deferred, Tail};
 use protocol::inode_flags::FLAGS_XATTR;
-use protocol::meta::{MetaError, POOL_XATTR, WriteOp};
+use protocol::meta::{MetaError, MetaReply, POOL_XATTR, WriteOp};
 use protocol::qualifier::Qualifier;
 use protocol::terms::{CAPABILITY_XATTR, Extras};
 use protocol::version::{LARGE_TRANSACTIONS, TERMS};
@@ -49,6 +49,8 @@ pub(crate) struct Offer {
     pub(crate) leases: Vec<Granted>,
     /// The pool in which the session wants to stage files surely has space for them.
     pub(crate) has_space: bool,
+    /// The session gives its right to stage files back by itself, so that can outlast its leases.
+    pub(crate) keeps_staging: bool,
 }
 
 /// A lease that the leader has decided to grant.
@@ -66,6 +68,9 @@ pub(crate) struct Outcome {
     pub(crate) digest: u32,
     pub(crate) numbers: Option<Range<u64>>,
     pub(crate) granted: Vec<Granted>,
+    /// A deferred change was to a watched path.
+    #[serde(skip)]
+    pub(crate) is_watched: bool,
 }
 
 /// The time of a batch's transaction. Later changes must get later times than the deferred ones, and those can be ahead: a
@@ -106,12 +111,13 @@ pub(crate) fn creator(state: &dyn View, id: InodeId) -> std::result::Result<Opti
     Ok(None)
 }
 
+/// Returns the outcome, and the reply to the tail.
 pub(crate) fn execute_batch(
     prep: &mut Prep<'_>,
     session: SessionId,
-    (batch, extras): (&Batch, Option<&Extras>),
+    (batch, extras, tail): (&Batch, Option<&Extras>, Option<&Tail>),
     offer: Offer,
-) -> Result<Outcome> {
+) -> Result<(Outcome, Option<MetaReply>)> {
     prep.check_open(session)?;
     if batch.changes.len() > batch::CHANGES_MAX || batch.returns.len() > batch::RETURNS_MAX {
         let (changes, returns) = (batch::CHANGES_MAX, batch::RETURNS_MAX);
@@ -134,6 +140,7 @@ pub(crate) fn execute_batch(
         return refuse("the changes exceed the session's allowance below a quota");
     }
     (prep.is_deferred, prep.time) = (false, time_after(time, batch.changes.iter().map(|change| change.time)));
+    let is_watched = coordination::has_followed_steps(prep)?;
     let changed: Result<Vec<_>> = prep.changed_inodes().into_iter().map(|id| prep.find_inode(id)).collect();
     let digest = batch::digest(changed?.iter().flatten().map(|inode| &inode.attr));
     for (id, _) in &batch.returns {
@@ -142,6 +149,7 @@ pub(crate) fn execute_batch(
             reserved.leases -= 1;
         }
     }
+    let reply = tail.map(|tail| execute_tail(prep, session, tail, &mut reserved)).transpose()?;
     let Some(room) = batch::SESSION_LEASES_MAX.checked_sub(reserved.leases as usize) else {
         return refuse(format!("a session has at most {} write-behind leases", batch::SESSION_LEASES_MAX));
     };
@@ -156,9 +164,13 @@ pub(crate) fn execute_batch(
             granted.push(lease);
         }
     }
+    // Only the lease keeps the new file for the handle that its mount has opened.
+    if tail.and_then(|tail| tail.created).is_some_and(|new| granted.iter().all(|lease| lease.inode != new)) {
+        return Err(MetaError::Busy.into());
+    }
     let numbers = batch.reserve.then(|| reserve_numbers(prep, &mut reserved)).transpose()?;
     if let Some(extras) = extras {
-        let wish = extras.staging.as_ref().filter(|_| reserved.leases > 0);
+        let wish = extras.staging.as_ref().filter(|_| reserved.leases > 0 || offer.keeps_staging);
         let wish = wish.map(|(pool, numbers)| (*pool, numbers.end));
         renew_staging(prep, session, (wish, offer.has_space), &reserved)?;
     }
@@ -166,7 +178,33 @@ pub(crate) fn execute_batch(
     if is_first {
         prep.raise_format();
     }
-    Ok(Outcome { digest, numbers, granted })
+    Ok((Outcome { digest, numbers, granted, is_watched }, reply))
+}
+
+fn execute_tail(
+    prep: &mut Prep<'_>,
+    session: SessionId,
+    tail: &Tail,
+    reserved: &mut Reserved,
+) -> Result<MetaReply> {
+    prep.qualifier = None;
+    tail.created.map_or(Ok(()), |number| take_number(prep, number, reserved))?;
+    let mut reply = MetaReply::Done;
+    coordination::as_step(prep, |prep| {
+        reply = prep.execute_if(session, (&tail.op, tail.qualifier), &tail.preconditions)?;
+        Ok(())
+    })?;
+    Ok(reply)
+}
+
+/// The next new inode gets this number.
+fn take_number(prep: &mut Prep<'_>, number: InodeId, reserved: &mut Reserved) -> Result<()> {
+    let Some(range) = reserved.numbers.iter_mut().find(|range| range.contains(&number.0)) else {
+        return refuse(format!("the inode number {number} is not reserved for the session"));
+    };
+    range.start = number.0 + 1;
+    prep.reserved_number = Some(number);
+    Ok(())
 }
 
 fn execute_deferred(
@@ -205,11 +243,7 @@ fn execute_deferred(
     }
     if let WriteOp::Create { .. } = change.op {
         let number = change.created.unwrap_or_default();
-        let Some(range) = reserved.numbers.iter_mut().find(|range| range.contains(&number.0)) else {
-            return refuse(format!("the inode number {number} is not reserved for the session"));
-        };
-        range.start = number.0 + 1;
-        prep.reserved_number = Some(number);
+        take_number(prep, number, reserved)?;
         lease_to(prep, session, number, reserved);
     }
     match change.op {
