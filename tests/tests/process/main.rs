@@ -52,6 +52,7 @@ mod scenarios;
 mod scene;
 mod second_day;
 mod security;
+mod sharing;
 mod shutdown;
 mod snapshots;
 mod space;
@@ -161,6 +162,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         config::TESTS,
         deferral::TESTS,
         terms::TESTS,
+        sharing::TESTS,
         outages::TESTS,
         callers::TESTS,
         quotas::TESTS,
