@@ -34,7 +34,7 @@ pub(crate) struct MountCommand {
     client: ClientArguments,
     /// Options, separated by commas: ro, timeout=SECONDS (calls fail with ETIMEDOUT instead of waiting),
     /// session_timeout=SECONDS, subtree=/PATH, read_ahead=KIB, cache=strict|full (full defers writes as a local disk does;
-    /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, write_through[=always], noallow_other,
+    /// default: see 'zabfs config get cache'), memory=MIB (limits the cache; default 256), nokernel_cache, write_through[=always], nowrite_through, noallow_other,
     /// allow_other, errors=remount-ro|continue (after a loss of deferred work; the default refuses changes until
     /// 'zabfs resume'), rescue_dir=/PATH (where that work is saved), fuseblk, nofuseblk (whether sync and umount wait;
     /// default: see 'zabfs config get fuseblk'), relatime (reads update access times), bg (mounts although the cluster does not

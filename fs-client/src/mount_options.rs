@@ -70,7 +70,7 @@ pub enum OptionError {
     /// No such option.
     #[error(
         "the mount option '{0}' is not known; known are ro, rw, timeout=SECONDS, session_timeout=SECONDS, \
-         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through[=always], async_dio, nosnapdir, private_names, exclusive[=NAME], holder=TEXT, allow_other, noallow_other, \
+         subtree=/PATH, read_ahead=KIB, cache=strict|full, memory=MIB, nokernel_cache, write_through[=always], nowrite_through, async_dio, nosnapdir, private_names, exclusive[=NAME], holder=TEXT, allow_other, noallow_other, \
          errors=remount-ro|continue, rescue_dir=/PATH, fuseblk, nofuseblk, fsname=NAME, metrics_listen=ADDRESS, network_threads=COUNT, and the generic options of mount(8) such as nosuid, nodev, noexec, sync and remount"
     )]
     Unknown(String),
@@ -291,7 +291,10 @@ impl CacheOptions {
             }
             ("write_through", None | Some("always")) => self.write_through = true,
             ("write_through", _) => {
-                return Err(OptionError::Value { option: option.to_owned(), wanted: "always, or no value" });
+                return Err(OptionError::Value {
+                    option: option.to_owned(),
+                    wanted: "always, or no value; nowrite_through turns it off",
+                });
             }
             ("nowrite_through", None) => self.write_through = false,
             ("snapdir", None) => self.hides_snapshots = false,

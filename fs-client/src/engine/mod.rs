@@ -242,7 +242,7 @@ impl Engine {
                 "no server has taken {changes} deferred changes and {bytes} bytes of writes; they may be lost"
             )),
             Ok(false) if self.meta.writes_behind() => {
-                Err("deferred changes or writes were lost; the log names them".to_owned())
+                Err("a session, deferred changes or writes were lost; the log says which".to_owned())
             }
             synced => Ok(synced == Ok(true)),
         }
