@@ -75,7 +75,8 @@ def a_file_is_handed_over_in_three_commits(a, b, command):
         expect((b / str(number)).read_bytes(), body, "the published file")
         (b / str(number)).unlink()
 
-    settles_within(a, command, hand_over, commits=3.9, recalls=0.3)
+    # The leader adds up to one and a half for deleting each chunk.
+    settles_within(a, command, hand_over, commits=4.6, recalls=0.3)
 
 
 def statfs_asks_nobody_until_there_is_a_quota(a, _b, command, servers):
