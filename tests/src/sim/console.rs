@@ -85,12 +85,12 @@ impl World {
         };
         self.log(|| format!("an administrator evicts session {session}"));
         self.oracle.closing(session);
-        let console = Console::connect(self, leader)?;
-        let (connection, request) = (console.connection, protocol::access::Request::Evict(session));
+        // The connection stays open: a leader whose budget is spent holds the request, and serves only a connected administrator.
+        let connection = Console::connect(self, leader)?.connection;
+        let request = protocol::access::Request::Evict(session);
         self.step(leader, |running, moment| {
             let (core, mut quorum) = running.split(moment.tick);
             core.handle_access(connection, (connection, 0), request, &mut quorum, moment.now);
-        })?;
-        console.disconnect(self)
+        })
     }
 }
