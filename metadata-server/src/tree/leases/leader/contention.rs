@@ -87,6 +87,13 @@ impl Contention {
         }
     }
 
+    /// These parts need not be earned, unless they were recalled.
+    pub(super) fn waive(&mut self, now: u64, inode: InodeId, parts: Parts) {
+        if let Some(mark) = self.marks.get_mut(&inode) {
+            mark.among(parts).for_each(|part| part.waive_unless_recalled(now));
+        }
+    }
+
     /// Whether one session has just changed the inode, and another has used it.
     pub(super) fn has_several_users(&self, now: u64, inode: InodeId) -> bool {
         self.marks.get(&inode).is_some_and(|mark| mark.body.has_several_users(now))

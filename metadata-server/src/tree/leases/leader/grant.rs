@@ -283,6 +283,8 @@ fn read_items(
                 cx.replica.machine.open.close(session, *id, *handle);
                 return Err(Errno::ENOENT.into());
             }
+            // A descriptor that is opened without a lease never uses the page cache.
+            waive_churn(cx, to, found.parent, &found, Parts::BODY);
             let mut item = leased_item(cx, to, &found, Parts::BODY, None)?;
             item.flags = flags(&cx.replica.machine.committed(), *id)?;
             item.is_running = cx.replica.machine.open.is_running_elsewhere(session, *id);
@@ -310,6 +312,8 @@ fn read_page(
         if bytes >= PAGE_BYTES_MAX || patience.is_over(&cx.replica.machine.committed()) {
             return Ok(());
         }
+        // Or `ls -l` of new files would ask twice for each.
+        waive_churn(cx, to, parent, &inode, Parts::ALL);
         let mut item = leased_entry(cx, to, (parent, name, cookie), &inode, None)?;
         let fits = inode.chunked || inode.attr.size <= PAGE_VIEW_BYTES_MAX;
         if views && item.parts.has(Parts::BODY) && inode.attr.kind == FileKind::File && fits {
@@ -369,6 +373,12 @@ fn note_churn(cx: &mut Context<'_>, to: Grantee, parent: InodeId, inode: &Inode)
     {
         leases.contention.note_churn(cx.now.ms, id);
     }
+}
+
+/// Leases these parts in spite of [churn](note_churn).
+fn waive_churn(cx: &mut Context<'_>, to: Grantee, parent: InodeId, inode: &Inode, parts: Parts) {
+    note_churn(cx, to, parent, inode);
+    cx.leases.contention.waive(cx.now.ms, inode.attr.inode, parts);
 }
 
 /// Describes a committed inode, and grants what can be granted of `wanted`.

@@ -12,6 +12,8 @@ const PRICE_MIN: u32 = 4;
 const PRICE_MAX: u32 = 64;
 /// A session that has made this many changes in a row is granted the part at once: its own changes recall nothing.
 const RUN_MIN: u32 = 4;
+/// So is one that has asked this often since its change.
+const AUTHOR_PRICE: u32 = 16;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Withholding {
@@ -28,6 +30,8 @@ pub(super) struct Withholding {
     /// The session that made the last changes, and how many.
     author: Option<SessionId>,
     run: u32,
+    author_requests: u32,
+    was_recalled: bool,
     /// Until then the last use by another session than the author counts.
     shared_until: u64,
 }
@@ -39,7 +43,8 @@ impl Withholding {
     }
 
     pub(super) fn applies_to(&self, now: u64, session: SessionId) -> bool {
-        let is_sole_author = self.author == Some(session) && self.run >= RUN_MIN;
+        let is_sole_author =
+            self.author == Some(session) && (self.run >= RUN_MIN || self.author_requests >= AUTHOR_PRICE);
         self.is_awaiting(now) || (self.is_recent(now) && self.paid_at.is_none() && !is_sole_author)
     }
 
@@ -62,7 +67,7 @@ impl Withholding {
     /// One more session is asked to release the part, for a change by `author`.
     pub(super) fn note_recall(&mut self, now: u64, author: Option<SessionId>) {
         self.begin(now);
-        self.shared_until = now + CONTENDED_MS;
+        (self.shared_until, self.was_recalled) = (now + CONTENDED_MS, true);
         if let Some((changed, paid)) = self.changed_at.zip(self.paid_at) {
             // A lease that ends sooner than it was earned has saved fewer requests than the price.
             let was_short = now - paid <= paid - changed;
@@ -86,9 +91,17 @@ impl Withholding {
     /// A session has asked for what the part would cover.
     pub(super) fn note_request(&mut self, now: u64, session: SessionId) {
         self.note_user(now, Some(session));
-        if self.paid_at.is_none() && self.author != Some(session) {
+        if self.author == Some(session) {
+            self.author_requests = self.author_requests.saturating_add(1);
+        } else if self.paid_at.is_none() {
             self.requests = self.requests.saturating_add(1);
             self.paid_at = (self.requests >= self.price.saturating_mul(self.readers)).then_some(now);
+        }
+    }
+
+    pub(super) fn waive_unless_recalled(&mut self, now: u64) {
+        if !self.was_recalled {
+            self.paid_at.get_or_insert(now);
         }
     }
 
@@ -100,6 +113,7 @@ impl Withholding {
 
     fn restart(&mut self, now: u64) {
         (self.changed_at, self.requests, self.paid_at) = (Some(now), 0, None);
+        self.author_requests = 0;
     }
 }
 
@@ -165,6 +179,15 @@ mod tests {
         assert!(part.has_several_users(CONTENDED_MS - 1) && !part.has_several_users(1200));
         part.note_request(1200, READER);
         assert!(part.has_several_users(1200));
+    }
+
+    #[test]
+    fn an_author_earns_the_lease_too() {
+        let mut part = Withholding::default();
+        part.begin(0);
+        part.note_change(1, Some(WRITER));
+        (0..AUTHOR_PRICE).for_each(|_| part.note_request(2, WRITER));
+        assert_eq!([WRITER, READER].map(|session| part.applies_to(2, session)), [false, true]);
     }
 
     #[test]
