@@ -5,6 +5,7 @@
 
 use crate::attr::{FileView, Truncation};
 use crate::channel_kind;
+use crate::cold::fragment::FragmentId;
 use crate::data::DataRequest;
 use crate::id::{InodeId, MapEpoch, SessionId};
 use crate::ranges::{FileRange, Stored};
@@ -19,7 +20,7 @@ pub struct DataCall {
     pub request: DataRequest,
     /// The kind of channel that would carry the request alone, which says what its payload means.
     pub form: u8,
-    /// What it has to do with snapshots.
+    /// What it has to do with snapshots or stripes.
     pub versioning: Option<Versioning>,
 }
 
@@ -36,7 +37,7 @@ impl From<DataRequest> for DataCall {
     }
 }
 
-/// What a request has to do with snapshots. A snapshot is known by its revision.
+/// What a request has to do with snapshots or stripes. A snapshot is known by its revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Versioning {
@@ -54,6 +55,10 @@ pub enum Versioning {
     /// A zeroing writes the chunk's own bytes of a snapshot instead, since [`SAFE_BACKUPS`](crate::version::SAFE_BACKUPS). It
     /// must be confirmed like a read.
     Revert(Box<Revert>),
+    /// A read may be answered with a [referral](crate::cold::referral), since [`REFERRALS`](crate::version::REFERRALS).
+    Referable,
+    /// A read follows a referral: its range is of this fragment of its object.
+    Fragment(FragmentId),
 }
 
 /// The source of a [`Versioning::Revert`].

@@ -94,6 +94,8 @@ pub const CACHED_WRITERS: u16 = 26;
 pub const TAILS: u16 = 26;
 /// From this version on a leader recalls the read leases on a directory that gets a quota.
 pub const QUOTA_RECALLS: u16 = 26;
+/// From this version on a connection carries [referrals](crate::cold::referral), and clients' reads of fragments.
+pub const REFERRALS: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

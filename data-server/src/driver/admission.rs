@@ -56,7 +56,8 @@ impl Admission {
             | (
                 Some(Versioning::Stamp(_)),
                 DataRequest::Write { .. } | DataRequest::Zero { .. } | DataRequest::TrimInode { .. },
-            ) => {
+            )
+            | (Some(Versioning::Referable | Versioning::Fragment(_)), DataRequest::Read { .. }) => {
                 return self.admit(peer, request);
             }
             (Some(Versioning::At(snapshot)), DataRequest::Read { context, .. }) => {

@@ -96,6 +96,11 @@ impl Driver {
         if let DataRequest::Sync { pgs, written } = request {
             return (self.sync(pgs, &written, refinements.versioning).await, Bytes::new());
         }
+        if let (DataRequest::Read { context, offset, length, .. }, Some(Versioning::Fragment(id))) =
+            (&request, &refinements.versioning)
+        {
+            return stripes::read_fragment(self, context.object, *id, *offset..offset + length).await;
+        }
         if let DataRequest::Scrub { pgs, deep } = request {
             return (self.start_scrubs(&pgs, deep), Bytes::new());
         }

@@ -18,6 +18,7 @@ pub mod plan;
 pub mod policy;
 mod ranges;
 mod reading;
+mod referral;
 mod servers;
 mod snapshot;
 mod transfer;
@@ -91,6 +92,7 @@ pub struct DataClient {
     /// How often all data servers together have started, as of a map.
     starts: Cell<(MapEpoch, u64)>,
     near: NearReads,
+    referrals: referral::Referrals,
     stamps: RefCell<snapshot::Stamps>,
     /// The newest map epoch that the metadata leader spoke of.
     heard: Cell<MapEpoch>,
@@ -180,6 +182,7 @@ impl DataClient {
             blocks: RefCell::default(),
             starts: Cell::default(),
             near: NearReads::default(),
+            referrals: referral::Referrals::default(),
             stamps: RefCell::default(),
             heard: Cell::default(),
             host: os::host_name(),

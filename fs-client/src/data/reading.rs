@@ -4,10 +4,12 @@
 use super::attempt::{self, Target};
 use super::policy::{Candidate, Choice};
 use super::servers::ServerKey;
+use super::write_data::Payload;
 use super::{Basis, DataClient, DataFailure, Piece, room, within};
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataReply, DataRequest, ObjectContext, ReadFloor};
+use protocol::data_call::Versioning;
 use protocol::transport::rpc::RpcError;
 use protocol::{DataServerId, MapEpoch, PgId, mutant};
 use std::collections::BTreeMap;
@@ -83,6 +85,8 @@ struct Wanted {
     context: ObjectContext,
     /// A server on this machine may say where the bytes are.
     near: bool,
+    /// A primary may name the holders of coded bytes.
+    is_referable: bool,
 }
 
 impl Wanted {
@@ -209,7 +213,7 @@ impl DataClient {
         let room = room(&self.reading_kib, piece.length).await;
         let context = self.context(basis, piece.object);
         let near = self.near.are_wanted(self.started.elapsed(), piece.length);
-        let wanted = Wanted { piece, context, near };
+        let wanted = Wanted { piece, context, near, is_referable: self.referrals.are_wanted(piece.length) };
         within(room, self.fetch_wanted(basis.generation, wanted, source)).await
     }
 
@@ -235,9 +239,17 @@ impl DataClient {
                 continue;
             }
             let stamp = Stamp { version: at.version, changed };
-            let is_near = placed.is_some();
+            let is_near = placed.as_ref().is_some_and(|placement| !placement.parts.is_empty());
             let bytes = match placed {
                 None => payload,
+                Some(placement) if wanted.is_referable && !is_near => {
+                    let following = self.referrals.follow(self, &wanted.context, (&placement, &payload));
+                    let Some(bytes) = Box::pin(following).await else {
+                        (plan, wanted.is_referable) = (None, false);
+                        continue;
+                    };
+                    bytes
+                }
                 Some(placement) => match self.near.read(self.started.elapsed(), placement, payload).await {
                     Some(bytes) => bytes,
                     None if wanted.near => {
@@ -266,7 +278,11 @@ impl DataClient {
 
     async fn ask_primary(&self, generation: u64, wanted: &Wanted) -> Result<(DataReply, Bytes), DataFailure> {
         let target = Target::Object(wanted.piece.object);
-        self.execute(generation, target, &wanted.request(None), Bytes::new()).await
+        let payload = Payload {
+            versioning: wanted.is_referable.then_some(Versioning::Referable),
+            ..Bytes::new().into()
+        };
+        self.execute(generation, target, &wanted.request(None), payload).await
     }
 
     /// Whom to ask, if not just the primary: members are asked once the primary was shown the newest fence.

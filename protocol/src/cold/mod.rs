@@ -9,10 +9,12 @@
 //! | `disks` | the disks that can hold a pool's fragments, and the codes that fit there |
 //! | `report` | what primaries count, and what the metadata leader tells them |
 //! | [`fragment`] | calls to the holders of fragments |
+//! | [`referral`] | how a client reads from those holders |
 
 mod disks;
 pub mod fragment;
 mod policy;
+pub mod referral;
 mod report;
 
 pub use disks::{Disks, Domain};

@@ -15,7 +15,7 @@ mod service;
 pub(super) use background::run;
 pub(super) use calls::run_tasks;
 pub(crate) use service::serve;
-pub(super) use service::{add_coded_bytes, warm_record, warm_records};
+pub(super) use service::{add_coded_bytes, read_fragment, warm_record, warm_records};
 
 use super::Driver;
 use crate::pg::cold::{Layout, Shared};

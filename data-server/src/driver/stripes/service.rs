@@ -6,13 +6,14 @@ use crate::pg::cold::{Answer, RECORDS, holder, record_of};
 use crate::store::{ObjectInfo, ObjectKey, StoreError};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use protocol::cold::fragment::{BYTES_MAX, NAMED_MAX, Refusal, Request};
-use protocol::data::{DataError, IO_MAX};
+use protocol::cold::fragment::{BYTES_MAX, FragmentId, NAMED_MAX, Refusal, Reply, Request};
+use protocol::data::{DataError, DataReply, DataResponse, IO_MAX};
 use protocol::identity::{PeerIdentity, Role};
-use protocol::replication::GroupObject;
+use protocol::replication::{GroupObject, Position};
 use protocol::transport::Channel;
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
-use protocol::{DataServerId, InodeId, PgId};
+use protocol::{DataServerId, InodeId, ObjectId, PgId};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -67,6 +68,31 @@ pub(super) async fn answer(
     let mut response = Err(Refusal::Unavailable("this server does not have the group".into()));
     driver.step(pg, |replica, cx| response = replica.answer_cold(cx, asker, &request));
     (response, Bytes::new())
+}
+
+/// Serves a client that follows a referral. Its ticket is for `object`.
+pub(in crate::driver) async fn read_fragment(
+    driver: &Rc<Driver>,
+    object: ObjectId,
+    id: FragmentId,
+    bytes: Range<u32>,
+) -> (DataResponse, Bytes) {
+    let store = driver.store.clone();
+    let belongs = move || holder::belongs_to(&mut Access::new(&store), id, object);
+    let belongs = match driver.store.is_index_slow() {
+        true => tokio::task::spawn_blocking(belongs).await.unwrap_or(false),
+        false => belongs(),
+    };
+    let request = Request::Read { pool: object.pool, id, bytes };
+    if belongs && let (Ok(Reply::Data(crc)), data) = answer(driver.clone(), None, request, Bytes::new()).await
+    {
+        let at = Position::default();
+        return (
+            Ok(DataReply::Data { crc, at, member: None, changed: 0, placed: None, leased: false }),
+            data,
+        );
+    }
+    (Err(DataError::Unavailable(format!("this server cannot read that fragment of {object}"))), Bytes::new())
 }
 
 async fn as_holder(driver: &Driver, request: Request, payload: Bytes) -> Result<Answer, StoreError> {

@@ -7,6 +7,7 @@ use super::record::{Fragment, Place, Stripe, Unit};
 use super::{Geometry, aligned, encloses, indices, overlap};
 use bytes::Bytes;
 use protocol::cold::fragment::Damage;
+use protocol::cold::referral::Referral;
 use protocol::cold::{Code, Policy};
 use protocol::crc32c::crc32c;
 use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
@@ -135,6 +136,30 @@ pub(super) fn needs(stripe: &Stripe, units: &Range<usize>) -> Vec<Option<Range<u
         needs[index].get_or_insert(bytes.clone()).end = bytes.end;
     }
     needs
+}
+
+/// Where a client finds these units. `None` if one is compressed, or lies in a fragment that is not `usable`.
+pub(super) fn refer(
+    stripe: &Stripe,
+    units: &Range<usize>,
+    usable: impl Fn(&Fragment) -> bool,
+) -> Option<Referral> {
+    let (mut referral, mut sources) = (Referral::default(), vec![0; stripe.code.width()]);
+    for (index, need) in needs(stripe, units).into_iter().enumerate() {
+        let (Some(need), fragment) = (need, &stripe.fragments[index]) else { continue };
+        (usable(fragment) && need.len() <= protocol::data::IO_MAX as usize).then_some(())?;
+        sources[index] = referral.sources.len();
+        referral.sources.push((fragment.place.server, fragment.place.id, need));
+    }
+    let mut at = packed_before(stripe, units.start);
+    for unit in &stripe.units[units.clone()] {
+        (unit.packed as usize == unit.bytes.len()).then_some(())?;
+        let cells =
+            cells(stripe, at..at + unit.packed).map(|(index, cell)| (sources[index], cell.len() as u32));
+        referral.units.push((unit.crc, cells.collect()));
+        at += unit.packed;
+    }
+    Some(referral)
 }
 
 /// The range of any `k` fragments from which all `needs` decode.

@@ -10,6 +10,7 @@ use crate::pg::group::Group;
 use crate::pg::types::Tick;
 use bytes::Bytes;
 use protocol::cold::fragment::{Damage, Refusal, Reply, Request};
+use protocol::cold::referral::Referral;
 use protocol::crc32c::crc32c;
 use std::ops::Range;
 use std::sync::Arc;
@@ -51,6 +52,14 @@ impl Source {
         self.has(wanted)
             || matches!(self, Self::Asked { bytes, late_at: Some(_), .. } if encloses(bytes, wanted))
     }
+}
+
+/// A referral for these units, if nothing is known that a client could not read around.
+pub(in crate::pg) fn refer(g: &Group, now: Tick, stripe: &Stripe, units: &Range<usize>) -> Option<Referral> {
+    let layout = g.cold.layout(g.copy.pg.pool)?;
+    codec::refer(stripe, units, |fragment| {
+        matches!(layout.state(fragment), Presence::Up) && !g.cold.avoids(fragment.place.server, now)
+    })
 }
 
 #[derive(Debug)]

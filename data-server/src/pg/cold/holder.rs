@@ -11,7 +11,7 @@ use protocol::cold::fragment::{
 };
 use protocol::crc32c::crc32c;
 use protocol::replication::{GroupObject, Room};
-use protocol::{PgId, PoolId, StoreUuid};
+use protocol::{ObjectId, PgId, PoolId, StoreUuid};
 use std::ops::Range;
 
 const PREFIX: &[u8] = b"f";
@@ -36,6 +36,13 @@ pub(crate) fn key(pool: PoolId, id: FragmentId) -> ObjectKey {
 
 fn meta_key(pool: PoolId, id: &[u8]) -> Vec<u8> {
     [PREFIX, &pool.0.to_be_bytes(), id].concat()
+}
+
+/// Whether this server holds the fragment for that chunk.
+pub(crate) fn belongs_to(store: &mut dyn PgStore, id: FragmentId, object: ObjectId) -> bool {
+    let record = store.get_meta(&meta_key(object.pool, &id)).ok().flatten();
+    record.and_then(|record| postcard::from_bytes(&record).ok())
+        == Some(GroupObject { inode: object.inode, chunk: object.chunk })
 }
 
 /// Whether a full store still takes a fragment. At least half of its reserve stays for ordered operations. A holder that

@@ -26,7 +26,7 @@ mod replica;
 mod shared;
 
 pub(super) use ages::Ages;
-pub(super) use gather::{Failure, Gather, Goal};
+pub(super) use gather::{Failure, Gather, Goal, refer};
 pub(crate) use layout::Layout;
 pub(super) use layout::{Placer, Presence};
 pub(crate) use orphans::OrphanSweep;

@@ -131,7 +131,7 @@ impl Primary {
         }
         let token = request.token;
         let stamp = match (&request.versioning, &request.body) {
-            (None, _) => None,
+            (None, _) | (Some(Versioning::Referable), DataRequest::Read { .. }) => None,
             (Some(Versioning::Stamp(stamp @ 1..)), body) if changed(body).is_some() => Some(*stamp),
             (Some(Versioning::At(revision)), DataRequest::Read { context, offset, length, .. }) => {
                 return self.read_at(g, cx, token, (*revision, context), (*offset, *length));
@@ -167,9 +167,14 @@ impl Primary {
             }
         };
         match &request.body {
-            DataRequest::Read { context, offset, length, near, lease, .. } => {
-                self.read(g, cx, token, context, (*offset, *length), (*near, *lease))
-            }
+            DataRequest::Read { context, offset, length, near, lease, .. } => self.read(
+                g,
+                cx,
+                token,
+                context,
+                (*offset, *length),
+                (*near, request.versioning.is_some(), *lease),
+            ),
             DataRequest::Measure { context } => self.measure(g, cx, token, context),
             DataRequest::Write { request: id, context, offset, crc } => {
                 let length = request.payload.len() as u32;
@@ -244,14 +249,14 @@ impl Primary {
         token: RequestToken,
         context: &ObjectContext,
         (offset, length): (u32, u32),
-        (near, lease): (bool, bool),
+        (near, is_referable, lease): (bool, bool, bool),
     ) -> Judged<()> {
         self.catch_up(g, context.fence)?;
         if length > IO_MAX || offset.checked_add(length).is_none() {
             return Err(DataError::Malformed(format!("a read of {length} bytes at {offset}")).into());
         }
         let object = read::object(context);
-        let found = cold::look(self, g, cx, context, (offset, length), near)?;
+        let found = cold::look(self, g, cx, context, (offset, length), (near, is_referable))?;
         let read::Found { payload, crc, changed, placed } = found;
         let leased = lease && self.leases.grant(cx.now, object);
         let reply = DataReply::Data { crc, at: Position::default(), member: None, changed, placed, leased };
@@ -545,7 +550,7 @@ fn merge(
     mask: &WriteMask,
 ) -> Judged<OpBytes> {
     let span = (offset, data.len() as u32);
-    let current = cold::look(primary, g, cx, context, span, false)?.payload;
+    let current = cold::look(primary, g, cx, context, span, (false, false))?.payload;
     let bytes = mask.merge(&current, data);
     Ok(OpBytes { crc: crc32c(&bytes), bytes })
 }

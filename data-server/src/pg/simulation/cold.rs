@@ -140,6 +140,8 @@ fn clients_and_snapshots_notice_no_coding_through_faults() {
         "a write has cut a coded chunk",
         "an orphan was swept",
         "a punch was recorded",
+        "a referral was followed",
+        "a referral has failed",
     ] {
         assert_happened(all.get(what).copied().unwrap_or(0), what);
     }

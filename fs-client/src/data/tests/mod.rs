@@ -1,6 +1,7 @@
 //! The client against small data servers over QUIC on loopback.
 
 mod reads;
+mod referrals;
 mod syncs;
 mod writes;
 
@@ -11,6 +12,7 @@ use crate::testing::Ca;
 use protocol::call::{Call, Reply, Request, Response};
 use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataResponse, PlacedPart, Placement, ReadFloor};
+use protocol::data_call::DataCall;
 use protocol::identity::Role;
 use protocol::lease::{Fetch, Fetched, Item, Parts, Renewed, WriteGrant, WriteMode};
 use protocol::map::{DataServerInfo, Member, PgConfig, Pool};
@@ -56,6 +58,8 @@ pub(crate) struct World {
     /// Of the session, in place of 10 s.
     timeout_ms: Option<u32>,
     damage_next: bool,
+    /// The object is coded, and the second server answers for its fragment with these bytes.
+    fragment: Option<Bytes>,
     /// Where a reader on this machine is told that the bytes are, and what they are known by.
     placed: Option<(Placement, Bytes)>,
     /// The operation that changed every object last, and its bytes.
@@ -241,21 +245,30 @@ async fn serve_data(endpoint: Endpoint, id: u32, world: Shared) {
         let world = world.clone();
         spawn_local(async move {
             while let Ok((kind, channel)) = connection.accept_channel().await {
-                assert_eq!(kind, channel_kind::DATA);
                 let world = world.clone();
-                spawn_local(serve_rpc(channel, ServeLimits::default(), move |_, request, payload| {
+                let answer = move |_, call: DataCall, payload: Bytes| {
                     let world = world.clone();
                     async move {
                         if world.borrow().mute == Some(id) {
                             std::future::pending::<()>().await;
                         }
-                        while world.borrow().holds(id, &request) {
+                        while world.borrow().holds(id, &call.request) {
                             let released = world.borrow().released.clone();
                             released.notified().await;
                         }
-                        serve_one(&mut world.borrow_mut(), id, &request, &payload)
+                        let coded = referrals::serve(&world.borrow(), &call);
+                        coded.unwrap_or_else(|| {
+                            serve_one(&mut world.borrow_mut(), id, &call.request, &payload)
+                        })
                     }
-                }));
+                };
+                if kind == channel_kind::DATA_CALLS {
+                    spawn_local(serve_rpc(channel, ServeLimits::default(), answer));
+                    continue;
+                }
+                assert_eq!(kind, channel_kind::DATA);
+                let plain = move |peer, request: DataRequest, payload| answer(peer, request.into(), payload);
+                spawn_local(serve_rpc(channel, ServeLimits::default(), plain));
             }
         });
     }

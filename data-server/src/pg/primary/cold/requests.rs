@@ -2,7 +2,7 @@
 
 use super::Turn;
 use super::chunk::{ALL, Chunk, stored};
-use crate::pg::cold::{Urgency, aligned, encloses, record_of, total};
+use crate::pg::cold::{Urgency, aligned, encloses, record_of, refer, total};
 use crate::pg::copy::OpBytes;
 use crate::pg::group::Group;
 use crate::pg::primary::Primary;
@@ -12,8 +12,9 @@ use crate::pg::read::{self, Found};
 use crate::pg::truncation;
 use crate::pg::types::Context;
 use crate::store::Piece;
+use bytes::Bytes;
 use protocol::crc32c::crc32c;
-use protocol::data::{DataError, ObjectContext};
+use protocol::data::{DataError, ObjectContext, Placement};
 use protocol::replication::{GroupObject, LogOp, Unit};
 use std::ops::Range;
 
@@ -83,19 +84,37 @@ pub(in crate::pg::primary) fn read(
     bytes: &Range<u32>,
 ) -> Judged<Option<Piece>> {
     let Some(chunk) = Chunk::load_if_coded(p, g, cx, object, bytes)? else { return Ok(None) };
-    let within = bytes.start.min(chunk.size())..bytes.end.min(chunk.size());
-    let data = chunk.read(g, cx, &within, &p.cold.carried.fetched)?;
+    let data = read_chunk(p, g, cx, &chunk, bytes)?;
     Ok(Some(Piece { crc: crc32c(&data), data, info: chunk.info }))
 }
 
-/// [`read::look`] with the coded bytes. Those are never read by short circuit.
+fn read_chunk(
+    p: &Primary,
+    g: &mut Group,
+    cx: &mut Context<'_>,
+    chunk: &Chunk,
+    bytes: &Range<u32>,
+) -> Judged<Bytes> {
+    let within = bytes.start.min(chunk.size())..bytes.end.min(chunk.size());
+    chunk.read(g, cx, &within, &p.cold.carried.fetched)
+}
+
+/// The answer for bytes that all come from one stripe.
+fn referral(g: &Group, cx: &Context<'_>, chunk: &Chunk, bytes: &Range<u32>) -> Option<(Placement, Bytes)> {
+    let (_, stripe) = chunk.coded(bytes).into_iter().next().filter(|(hole, _)| hole == bytes)?;
+    let units = stripe.units_of(bytes);
+    let skip = bytes.start - stripe.span(&units).start;
+    Some(refer(g, cx.now, stripe, &units)?.encode(skip, bytes.end - bytes.start))
+}
+
+/// [`read::look`] with the coded bytes. Those are never read by short circuit, but a reader may be referred to their holders.
 pub(in crate::pg::primary) fn look(
     p: &Primary,
     g: &mut Group,
     cx: &mut Context<'_>,
     context: &ObjectContext,
     span @ (offset, length): (u32, u32),
-    near: bool,
+    (near, is_referable): (bool, bool),
 ) -> Judged<Found> {
     let object = read::object(context);
     let judge = |g: &mut Group, failure| match failure {
@@ -104,9 +123,13 @@ pub(in crate::pg::primary) fn look(
     };
     if g.copy.has_stripes {
         let end = read::length(g, cx, context).map_err(|failure| judge(g, failure))? as u32;
-        if let Some(Piece { data, crc, info }) = read(p, g, cx, object, &(offset..end.min(offset + length)))?
-        {
-            return Ok(Found { payload: data, crc, changed: info.version, placed: None });
+        let bytes = offset..end.min(offset + length);
+        if let Some(chunk) = Chunk::load_if_coded(p, g, cx, object, &bytes)? {
+            let (placed, payload) = match is_referable.then(|| referral(g, cx, &chunk, &bytes)).flatten() {
+                Some((placement, referral)) => (Some(placement), referral),
+                None => (None, read_chunk(p, g, cx, &chunk, &bytes)?),
+            };
+            return Ok(Found { crc: crc32c(&payload), payload, changed: chunk.info.version, placed });
         }
     }
     read::look(g, cx, context, span, near).map_err(|failure| judge(g, failure))

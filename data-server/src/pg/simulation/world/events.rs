@@ -121,6 +121,7 @@ impl World {
             }
             Event::Request { server, pg, client, attempt, body, versioning, payload } => {
                 self.cover(server, pg, coverage::name_of_request(&body));
+                let versioning = versioning.or_else(|| self.accept_referral((client, attempt), &body));
                 let node = self.node(server);
                 if !node.alive {
                     return;
@@ -144,6 +145,8 @@ impl World {
                 });
             }
             Event::Answer { client: snapshots::CLIENT, attempt, response, payload } => {
+                let (response, payload) =
+                    self.follow_referral((snapshots::CLIENT, attempt), (response, payload));
                 self.answer_snapshots(attempt, response, &payload);
             }
             Event::ClientStep(_) if self.rest_of_clients() > 0 => self.at(self.rest_of_clients(), event),
@@ -153,6 +156,7 @@ impl World {
                     let map = Rc::new(self.meta.map());
                     self.tell_client(client, map);
                 }
+                let (response, payload) = self.follow_referral((client, attempt), (response, payload));
                 match self.clients.answer(client, attempt, self.now, response, &payload) {
                     Ok(delay) => self.at(delay, Event::ClientStep(client)),
                     Err(problem) => self.problem = Some(problem),

@@ -1,6 +1,7 @@
 //! Connects erasure coding and compression to the world: the driver's part, and the leader's.
 
 mod checks;
+mod referrals;
 
 use super::*;
 use crate::pg::PgStore;
@@ -39,6 +40,8 @@ pub(in crate::pg::simulation) struct ColdWorld {
     geometry: Geometry,
     servers: BTreeMap<DataServerId, Server>,
     oracle: checks::Oracle,
+    /// The object of each read that accepts a referral.
+    referable: BTreeMap<referrals::Attempt, protocol::ObjectId>,
 }
 
 struct Server {
@@ -111,6 +114,7 @@ impl World {
             geometry: Geometry { block: HOLE_BYTES as u32, unit, segment, least: 8 << self.rng.below(2) },
             servers: BTreeMap::new(),
             oracle: checks::Oracle::default(),
+            referable: BTreeMap::new(),
         });
         self.at(TICK_MS, Event::Cold(ColdEvent::Tick));
     }
