@@ -4,12 +4,12 @@
 //! [`DATA_CALLS`](crate::channel_kind::DATA_CALLS). The answer is a [`DataResponse`](crate::data::DataResponse).
 
 use crate::attr::{FileView, Truncation};
-use crate::channel_kind;
 use crate::cold::fragment::FragmentId;
 use crate::data::DataRequest;
 use crate::id::{InodeId, MapEpoch, SessionId};
 use crate::ranges::{FileRange, Stored};
 use crate::ticket::Ticket;
+use crate::{channel_kind, version};
 use serde::{Deserialize, Serialize};
 
 /// A request with what refines it.
@@ -20,7 +20,7 @@ pub struct DataCall {
     pub request: DataRequest,
     /// The kind of channel that would carry the request alone, which says what its payload means.
     pub form: u8,
-    /// What it has to do with snapshots or stripes.
+    /// What it has to do with snapshots, stripes or syncs.
     pub versioning: Option<Versioning>,
 }
 
@@ -37,7 +37,7 @@ impl From<DataRequest> for DataCall {
     }
 }
 
-/// What a request has to do with snapshots or stripes. A snapshot is known by its revision.
+/// What a request has to do with snapshots, stripes or syncs. A snapshot is known by its revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Versioning {
@@ -59,6 +59,20 @@ pub enum Versioning {
     Referable,
     /// A read follows a referral: its range is of this fragment of its object.
     Fragment(FragmentId),
+    /// A write is answered only when it is durable, since [`SYNCED_WRITES`](crate::version::SYNCED_WRITES). It may have a
+    /// [stamp](Self::Stamp). The reply names no position as `written`, because no sync has to cover it.
+    Synced(Option<u64>),
+}
+
+impl Versioning {
+    /// What is sent instead to a server of this protocol version.
+    pub fn for_version(self, spoken: u16) -> Option<Self> {
+        match self {
+            Self::Referable if spoken < version::REFERRALS => None,
+            Self::Synced(stamp) if spoken < version::SYNCED_WRITES => stamp.map(Self::Stamp),
+            _ => Some(self),
+        }
+    }
 }
 
 /// The source of a [`Versioning::Revert`].
@@ -169,5 +183,18 @@ impl Findings {
         let stored = Stored::merge(stored, end);
         let freed = freed.into_iter().flatten().filter(|(offset, _)| *offset < stored.until).collect();
         Self { stored, freed }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_server_still_gets_the_stamp_of_a_synced_write() {
+        let sent =
+            |spoken| [Versioning::Synced(Some(7)), Versioning::Referable].map(|one| one.for_version(spoken));
+        assert_eq!(sent(25), [Some(Versioning::Stamp(7)), None]);
+        assert_eq!(sent(26), [Some(Versioning::Synced(Some(7))), Some(Versioning::Referable)]);
     }
 }

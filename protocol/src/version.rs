@@ -96,6 +96,8 @@ pub const TAILS: u16 = 26;
 pub const QUOTA_RECALLS: u16 = 26;
 /// From this version on a connection carries [referrals](crate::cold::referral), and clients' reads of fragments.
 pub const REFERRALS: u16 = 26;
+/// From this version on a connection carries [`Versioning::Synced`](crate::data_call::Versioning::Synced).
+pub const SYNCED_WRITES: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

@@ -57,6 +57,7 @@ impl Admission {
                 Some(Versioning::Stamp(_)),
                 DataRequest::Write { .. } | DataRequest::Zero { .. } | DataRequest::TrimInode { .. },
             )
+            | (Some(Versioning::Synced(_)), DataRequest::Write { .. })
             | (Some(Versioning::Referable | Versioning::Fragment(_)), DataRequest::Read { .. }) => {
                 return self.admit(peer, request);
             }

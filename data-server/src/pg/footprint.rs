@@ -77,7 +77,7 @@ impl Footprint {
             object.inode.0 < 1 << 62 && offset.saturating_add(length) <= context.chunk_size.min(1 << 31);
         let (snapshot, stamp) = match versioning.filter(|_| is_valid) {
             Some(Versioning::At(snapshot)) => (Some(*snapshot), None),
-            Some(Versioning::Stamp(stamp)) => (None, Some(*stamp)),
+            Some(Versioning::Stamp(stamp) | Versioning::Synced(Some(stamp))) => (None, Some(*stamp)),
             Some(Versioning::Revert(revert)) => (Some(revert.snapshot), Some(revert.stamp)),
             _ => (None, None),
         };

@@ -122,6 +122,11 @@ impl WriteBuffers {
             || self.rounds(inode).any(is_in)
     }
 
+    /// The range of the file's buffered writes, if they are one run and none is in a round.
+    pub(crate) fn only_run(&self, inode: InodeId) -> Option<std::ops::Range<u64>> {
+        self.pending(inode).filter(|_| !self.is_in_round(inode))?.extents.only_run()
+    }
+
     /// Whether a write would begin a second run in the file's buffer.
     pub(crate) fn is_apart(&self, inode: InodeId, offset: u64, length: u64) -> bool {
         self.pending(inode).is_some_and(|pending| pending.extents.is_apart(offset, length))

@@ -11,7 +11,7 @@ use protocol::data_call::{DataCall, Versioning};
 use protocol::map::ClusterMap;
 use protocol::split::Extent;
 use protocol::transport::rpc::RpcError;
-use protocol::{DataServerId, MapEpoch, ObjectId, PgId, mutant, version};
+use protocol::{DataServerId, MapEpoch, ObjectId, PgId, mutant};
 use std::borrow::Cow;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -159,9 +159,7 @@ impl DataClient {
         let trying = async {
             let link = self.servers.connect(route.key).await.map_err(|error| error.to_string())?;
             let is_live = !matches!(payload.versioning, Some(Versioning::At(_)));
-            let is_understood =
-                |versioning: &_| *versioning != Versioning::Referable || link.version() >= version::REFERRALS;
-            let answer = match payload.versioning.filter(is_understood) {
+            let answer = match payload.versioning.and_then(|one| one.for_version(link.version())) {
                 None => link.channel(payload.channel).call(request, payload.bytes).await,
                 versioning => {
                     let call = DataCall::new(request.clone(), payload.channel, versioning);

@@ -41,13 +41,14 @@ use near::NearReads;
 use policy::ReadPolicy;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataReply, DataRequest, ObjectContext};
+use protocol::data_call::Versioning;
 use protocol::ends::GroupEnds;
 use protocol::map::ClusterMap;
 use protocol::replication::Position;
 use protocol::split::Extent;
 use protocol::ticket::Ticket;
 use protocol::transport::Endpoint;
-use protocol::{DataServerId, FileView, MapEpoch, ObjectId, PoolId, RequestId, Truncation, mutant};
+use protocol::{DataServerId, FileView, InodeId, MapEpoch, ObjectId, PoolId, RequestId, Truncation, mutant};
 use servers::Servers;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +80,8 @@ pub struct DataClient {
     /// Groups that this mount wrote to since they were last synced.
     unsynced: RefCell<BTreeMap<Extent, Unsynced>>,
     noted: Cell<u64>,
+    /// Files whose next write also syncs.
+    syncing: RefCell<BTreeSet<InodeId>>,
     /// How often data servers said that writes were lost.
     losses: Cell<u64>,
     /// When this client last emptied a file.
@@ -173,6 +176,7 @@ impl DataClient {
             writing_kib: Semaphore::new(IN_FLIGHT_BYTES_MAX >> 10),
             unsynced: RefCell::default(),
             noted: Cell::default(),
+            syncing: RefCell::default(),
             losses: Cell::default(),
             emptied_at: Cell::default(),
             ends: RefCell::default(),
@@ -294,6 +298,13 @@ impl DataClient {
         Ok(())
     }
 
+    /// Has the first write to `file` during `flushing` made durable by its own request. Its group then needs no sync for it.
+    pub(crate) async fn with_synced_write(&self, file: InodeId, flushing: impl Future) {
+        self.syncing.borrow_mut().insert(file);
+        flushing.await;
+        self.syncing.borrow_mut().remove(&file);
+    }
+
     /// Syncs every group that this mount wrote to since it was last synced.
     pub async fn sync_all(self: &Rc<Self>, generation: u64) -> Result<(), DataFailure> {
         let groups = self.unsynced.borrow().keys().copied().collect();
@@ -346,7 +357,14 @@ impl DataClient {
         let number = self.begin(basis.generation, piece.object).await?;
         let request = request(number.request, self.context(basis, piece.object));
         let target = attempt::Target::Object(piece.object);
-        let versioning = data.versioning.or_else(|| self.stamp_of(basis.generation, piece.object.inode));
+        let is_synced =
+            is_plain && !data.bytes.is_empty() && self.syncing.borrow_mut().remove(&piece.object.inode);
+        let versioning = match data.versioning.or_else(|| self.stamp_of(basis.generation, piece.object.inode))
+        {
+            None if is_synced => Some(Versioning::Synced(None)),
+            Some(Versioning::Stamp(stamp)) if is_synced => Some(Versioning::Synced(Some(stamp))),
+            other => other,
+        };
         let data = Payload { versioning, ..data };
         let answer = self.execute(basis.generation, target, &request, data).await;
         let written = match &answer {
@@ -354,7 +372,8 @@ impl DataClient {
             _ => Position::default(),
         };
         // Only now: a sync that began before the acknowledgement need not cover it.
-        if !mutant!("fsync-forgets-a-group") || piece.object.chunk == 0 {
+        let is_durable = is_synced && answer.is_ok() && written == Position::default();
+        if !is_durable && (!mutant!("fsync-forgets-a-group") || piece.object.chunk == 0) {
             self.note_unsynced(piece.object, written);
         }
         match answer? {

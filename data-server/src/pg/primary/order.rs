@@ -133,6 +133,7 @@ impl Primary {
         let stamp = match (&request.versioning, &request.body) {
             (None, _) | (Some(Versioning::Referable), DataRequest::Read { .. }) => None,
             (Some(Versioning::Stamp(stamp @ 1..)), body) if changed(body).is_some() => Some(*stamp),
+            (Some(Versioning::Synced(stamp @ (None | Some(1..)))), DataRequest::Write { .. }) => *stamp,
             (Some(Versioning::At(revision)), DataRequest::Read { context, offset, length, .. }) => {
                 return self.read_at(g, cx, token, (*revision, context), (*offset, *length));
             }
@@ -154,7 +155,7 @@ impl Primary {
                 return self.modify(
                     g,
                     cx,
-                    token,
+                    (token, false),
                     id,
                     (context, Some(revert.stamp)),
                     (offset, length),
@@ -186,7 +187,7 @@ impl Primary {
                 self.modify(
                     g,
                     cx,
-                    token,
+                    (token, matches!(request.versioning, Some(Versioning::Synced(_)))),
                     *id,
                     (context, stamp),
                     (*offset, length),
@@ -195,7 +196,7 @@ impl Primary {
                 )
             }
             DataRequest::Zero { request: id, context, offset, length } => {
-                self.modify(g, cx, token, *id, (context, stamp), (*offset, *length), None, None)
+                self.modify(g, cx, (token, false), *id, (context, stamp), (*offset, *length), None, None)
             }
             DataRequest::Sync { written, .. } => {
                 let is_there =
@@ -311,7 +312,7 @@ impl Primary {
         &mut self,
         g: &mut Group,
         cx: &mut Context<'_>,
-        token: RequestToken,
+        (token, is_synced): (RequestToken, bool),
         request: RequestId,
         (context, stamp): (&ObjectContext, Option<u64>),
         (offset, length): (u32, u32),
@@ -334,7 +335,10 @@ impl Primary {
             Seen::Ordered { allocated, at } => {
                 let (object, payload) = (read::object(context), bytes.unwrap_or_default().bytes);
                 self.check_retry(g, cx, &Retry { request, at, object, offset, length, payload })?;
-                self.answer_again(g, token, allocated, at);
+                match is_synced {
+                    true => self.begin_sync(g, token, synced_reply(allocated)),
+                    false => self.answer_again(g, token, allocated, at),
+                }
                 return Ok(());
             }
         }
@@ -376,8 +380,12 @@ impl Primary {
         let kept = |cut: u32| u64::from(cut).next_multiple_of(BLOCK_BYTES as u64);
         let forgotten =
             cut.zip(info).map_or(0, |(cut, info)| info.allocated_bytes.saturating_sub(kept(cut)) as i64);
-        let asked = Asked { request: Some(request), grows, forgotten: forgotten + coded, token: Some(token) };
+        let forgotten = forgotten + coded;
+        let asked = Asked { request: Some(request), grows, forgotten, token: (!is_synced).then_some(token) };
         let allocated = self.order(g, cx, asked, op, bytes.unwrap_or_default())?;
+        if is_synced {
+            self.begin_sync(g, token, synced_reply(allocated + forgotten));
+        }
         if allocated > 0 {
             cold::note_room(g);
         }
@@ -519,6 +527,11 @@ impl Primary {
         }
         Ok(())
     }
+}
+
+/// The reply to a [synced](Versioning::Synced) write.
+fn synced_reply(allocated: i64) -> DataReply {
+    DataReply::Written { allocated, at: Position::default(), written: Position::default() }
 }
 
 /// Who asked for an operation, and whether it needs space.

@@ -153,6 +153,11 @@ impl Extents {
         }
     }
 
+    /// The range of the only run.
+    pub(crate) fn only_run(&self) -> Option<std::ops::Range<u64>> {
+        self.runs.first_key_value().filter(|_| self.runs.len() == 1).map(|(start, _)| *start..self.end())
+    }
+
     /// A copy of them, in ascending order.
     pub(crate) fn runs(&self) -> impl Iterator<Item = (u64, Bytes)> {
         self.runs.iter().map(|(offset, run)| (*offset, Bytes::copy_from_slice(run)))

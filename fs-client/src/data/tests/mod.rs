@@ -58,6 +58,8 @@ pub(crate) struct World {
     /// Of the session, in place of 10 s.
     timeout_ms: Option<u32>,
     damage_next: bool,
+    /// A synced write is answered like any other, as by an older server.
+    ignores_synced: bool,
     /// The object is coded, and the second server answers for its fragment with these bytes.
     fragment: Option<Bytes>,
     /// Where a reader on this machine is told that the bytes are, and what they are known by.
@@ -255,6 +257,13 @@ async fn serve_data(endpoint: Endpoint, id: u32, world: Shared) {
                         while world.borrow().holds(id, &call.request) {
                             let released = world.borrow().released.clone();
                             released.notified().await;
+                        }
+                        if matches!(call.versioning, Some(Versioning::Synced(_)))
+                            && !world.borrow().ignores_synced
+                        {
+                            let reply =
+                                DataReply::Written { allocated: 0, at: AT, written: Position::default() };
+                            return (Ok(reply), Bytes::new());
                         }
                         let coded = referrals::serve(&world.borrow(), &call);
                         coded.unwrap_or_else(|| {

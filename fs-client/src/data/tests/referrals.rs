@@ -2,7 +2,6 @@
 
 use super::*;
 use protocol::cold::referral::Referral;
-use protocol::data_call::Versioning;
 
 const CODED: &[u8] = b"coded";
 

@@ -196,3 +196,19 @@ fn a_write_that_is_sent_again_names_its_group_by_the_new_map() {
         assert_eq!((&world.pg_nums[..], world.writes[0].1), (&[4, 8][..], world.writes[1].1));
     });
 }
+
+#[test]
+fn only_a_write_that_was_confirmed_as_durable_needs_no_sync() {
+    for (ignores_synced, writes, unsynced) in [(false, 1, 0), (true, 1, 1), (false, 2, 1)] {
+        run(async {
+            let Setup { client, .. } = &setup_of(World { ignores_synced, ..World::default() }).await;
+            let writing = async {
+                for _ in 0..writes {
+                    client.write(&basis(), piece(), Bytes::from_static(b"12345678")).await.expect("written");
+                }
+            };
+            client.with_synced_write(piece().object.inode, writing).await;
+            assert_eq!(client.unsynced_groups(), unsynced, "{ignores_synced}, {writes} writes");
+        });
+    }
+}

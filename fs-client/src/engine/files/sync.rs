@@ -25,6 +25,8 @@ use std::rc::Rc;
 const HABIT: u32 = 2;
 /// Most writes between two syncs that are a habit.
 const WRITES_MAX: u32 = 8;
+/// A sync travels with a write of up to so many bytes.
+const SYNCED_BYTES_MAX: u64 = 128 << 10;
 
 /// When a file's syncs come. Pure.
 #[derive(Debug, Default)]
@@ -74,7 +76,10 @@ impl Files {
 
     async fn sync_in(self: &Rc<Self>, generation: u64, file: &OpenFile) -> Result<(), Errno> {
         let node = &file.node;
-        self.drain(node.inode).await;
+        match self.is_one_write_from_synced(node) {
+            true => self.data.with_synced_write(node.inode, self.drain(node.inode)).await,
+            false => _ = self.drain(node.inode).await,
+        }
         self.meta.note_sync(node.inode);
         let committed = self.meta.commit_deferred().await;
         self.report_losses(file)?;
@@ -94,6 +99,16 @@ impl Files {
             self.report_losses(file)?;
         }
         synced.and_then(|()| self.check_unbroken())
+    }
+
+    /// Whether a sync would ask only about one small write that is still buffered, and needs no commit. A wrong guess costs
+    /// time only.
+    fn is_one_write_from_synced(&self, node: &Node) -> bool {
+        let (lease, run) = (node.lease.get(), self.buffers.borrow().only_run(node.inode));
+        let Some((run, view)) = run.zip(node.view()) else { return false };
+        run.end - run.start <= SYNCED_BYTES_MAX
+            && lease.exclusive_tenure().is_some_and(|tenure| node.synced_in.get() == Some(tenure))
+            && (run.end <= view.attr.size || lease.may_defer_append(run.end))
     }
 
     pub(in crate::engine) fn watch_directory(&self, inode: InodeId) -> DirectoryErrors {

@@ -88,6 +88,15 @@ impl World {
         }
     }
 
+    /// A write whose reply asks for no sync is durable.
+    pub(super) fn check_synced_write(&mut self, server: DataServerId, pg: PgId, token: RequestToken) {
+        let node = &self.nodes[&server];
+        let table = node.replicas.get(&pg).map(|replica| &replica.group.copy.table);
+        if let Some(Seen::Ordered { at, .. }) = table.map(|table| table.seen(node.requests[&token])) {
+            self.check_sync(server, pg, at);
+        }
+    }
+
     /// What was acknowledged is in the files of every certain member, and stays there. Looked at now and then: it
     /// takes as long as all the rest.
     pub(super) fn check_acknowledged(&mut self, server: DataServerId, pg: PgId, token: RequestToken) {

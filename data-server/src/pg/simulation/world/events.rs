@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pg::simulation::masks;
+use protocol::data_call::Versioning;
 
 impl World {
     pub(super) fn handle(&mut self, event: Event) {
@@ -122,6 +123,12 @@ impl World {
             Event::Request { server, pg, client, attempt, body, versioning, payload } => {
                 self.cover(server, pg, coverage::name_of_request(&body));
                 let versioning = versioning.or_else(|| self.accept_referral((client, attempt), &body));
+                let is_synced = matches!(body, DataRequest::Write { .. }) && attempt.is_multiple_of(7);
+                let versioning = match versioning {
+                    None if is_synced => Some(Versioning::Synced(None)),
+                    Some(Versioning::Stamp(stamp)) if is_synced => Some(Versioning::Synced(Some(stamp))),
+                    other => other,
+                };
                 let node = self.node(server);
                 if !node.alive {
                     return;
@@ -198,7 +205,10 @@ impl World {
                     self.known_answers.insert(token.0, response.clone());
                 }
                 self.check_reply(server, pg, &response);
-                if matches!(response, Ok(DataReply::Written { .. })) {
+                if let Ok(DataReply::Written { written, .. }) = response {
+                    if written.sequence == 0 {
+                        self.check_synced_write(server, pg, token);
+                    }
                     self.check_acknowledged(server, pg, token);
                 }
                 if let Some((pg, head)) = self.node(server).syncs.remove(&token)
