@@ -110,10 +110,10 @@ def a_database_is_read_from_the_servers_once(a, b):
     # A store brings back the byte that another descriptor has overwritten while the file was closed.
     with open(os.open(a / "file", os.O_WRONLY), "wb", buffering=0) as file:
         file.write(bytes([contents[0] ^ 1]) + contents[1:4096])
-    with open(a / "file", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+    with open(a / "file", "r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as mapping:
         mapping[0] = contents[0]
     assert (b / "file").read_bytes() == contents
-    with open(b / "file", "r+b") as other:
+    with open(b / "file", "r+b", buffering=0) as other:
         contents[:6] = b"closed"
         other.write(b"closed")
     with open(a / "file", "r+b", buffering=0) as file:
@@ -127,7 +127,8 @@ def one_mount_alone_interrupts_nothing(a, b):
         return [line for line in lines if 'errno="EINTR"' in line]
 
     (a / "file").write_bytes(b"x" * 200_000)
-    before, done = interruptions(), []
+    before = interruptions()
+    done: list[bool] = []
     with open(a / "file", "r+b", buffering=0) as file, ThreadPoolExecutor() as threads:
         fd, rng = file.fileno(), random.Random(4)
 

@@ -177,7 +177,13 @@ fn mounts_that_lose_deferred_changes_keep_a_prefix_and_report_it() {
 #[test]
 fn worlds_with_contents_lose_nothing_and_become_whole() {
     let worlds = size(6, 10);
-    let (total, _) = CONTENTS.total(0..worlds);
+    let (mut total, _) = CONTENTS.total(0..worlds);
+    // The first worlds may all draw other faults.
+    for seed in worlds..4 * worlds {
+        if total.hung_disks == 0 {
+            total.add(&CONTENTS.live(seed).counts);
+        }
+    }
     assert!(total.data_calls > 1_000 * worlds, "data servers answered only {} calls", total.data_calls);
     assert!(total.member_reads > 0, "only primaries answered reads");
     assert!(total.mounts.staged > 0, "no file was staged: {:?}", total.mounts);
