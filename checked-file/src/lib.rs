@@ -72,8 +72,8 @@ impl<F: StorageBackend> CheckedFile<F> {
                 is_damaged.store(true, Ordering::Release);
                 return Err(damaged("it does not begin like one"));
             }
-            let sums = block[MAGIC.len()..].chunks_exact(4);
-            by_page.extend(sums.map(|sum| u32::from_le_bytes([sum[0], sum[1], sum[2], sum[3]])));
+            let (sums, _) = block[MAGIC.len()..].as_chunks();
+            by_page.extend(sums.iter().copied().map(u32::from_le_bytes));
         }
         by_page.truncate(pages);
         let sums = Mutex::new(Sums { by_page, ..Sums::default() });

@@ -393,10 +393,11 @@ mod tests {
 
     fn run(dir: &Path, line: &str) -> anyhow::Result<()> {
         let line = format!("zabfs {line} --dir {}", dir.display());
-        match Cli::try_parse_from(line.split(' '))? {
+        let code = match Cli::try_parse_from(line.split(' '))? {
             Cli::Init(init) => init.run()?,
             Cli::Cert(cert) => cert.run()?,
         };
+        assert_eq!(code, ExitCode::SUCCESS);
         Ok(())
     }
 

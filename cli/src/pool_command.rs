@@ -306,7 +306,7 @@ fn parse_settings(words: &[String]) -> anyhow::Result<(PoolSettings, Vec<Setting
     let pairs: Vec<(&str, &str)> = if words.iter().all(|word| word.contains('=')) {
         words.iter().filter_map(|word| word.split_once('=')).collect()
     } else if words.len().is_multiple_of(2) {
-        words.chunks_exact(2).map(|pair| (pair[0].as_str(), pair[1].as_str())).collect()
+        words.as_chunks().0.iter().map(|[name, value]| (name.as_str(), value.as_str())).collect()
     } else {
         bail!("write a setting and its value, for instance 'size 3', or several as 'size=2 min_size=1'");
     };

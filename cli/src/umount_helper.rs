@@ -40,7 +40,7 @@ pub(crate) fn is_invoked() -> bool {
 pub(crate) fn run() -> ExitCode {
     let Helper { mountpoint, lazy, force, .. } = Helper::parse();
     UmountCommand { lazy: lazy || force, mountpoint }.run().unwrap_or_else(|error| {
-        crate::exit_code(Err(error));
+        _ = crate::exit_code(Err(error));
         ExitCode::from(FAILURE)
     })
 }

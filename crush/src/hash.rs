@@ -68,8 +68,8 @@ pub fn hash5(a: u32, b: u32, c: u32, d: u32, e: u32) -> u32 {
 /// Hashes a byte string; the object hash of a pool.
 pub fn string_hash(bytes: &[u8]) -> u32 {
     let (mut a, mut b, mut c) = (GOLDEN_RATIO, GOLDEN_RATIO, 0u32);
-    let mut chunks = bytes.chunks_exact(12);
-    for chunk in &mut chunks {
+    let (chunks, remainder) = bytes.as_chunks::<12>();
+    for chunk in chunks {
         a = a.wrapping_add(word(&chunk[0..4]));
         b = b.wrapping_add(word(&chunk[4..8]));
         c = c.wrapping_add(word(&chunk[8..12]));
@@ -77,7 +77,7 @@ pub fn string_hash(bytes: &[u8]) -> u32 {
     }
     // The length enters modulo 2^32 and takes the low byte of c, so the last bytes are shifted past it.
     c = c.wrapping_add(bytes.len() as u32);
-    for (index, byte) in chunks.remainder().iter().enumerate() {
+    for (index, byte) in remainder.iter().enumerate() {
         let byte = u32::from(*byte);
         match index {
             0..=3 => a = a.wrapping_add(byte << (8 * index)),

@@ -150,8 +150,8 @@ impl Drawn {
             keys[lane] = key(hash & 0xffff, chunk.scales[lane], lane);
         };
         if WIDTH == LANES {
-            for lane in 0..LANES {
-                set(lane, hash3(x, chunk.ids[lane], r));
+            for (lane, id) in chunk.ids.iter().enumerate() {
+                set(lane, hash3(x, *id, r));
             }
         } else {
             for lane in 0..LANES / 2 {

@@ -23,7 +23,7 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 /// The bytes are read once.
 pub fn crc32c_of_blocks(crc: u32, bytes: &[u8]) -> (Vec<u32>, u32) {
     debug_assert!(bytes.len().is_multiple_of(BLOCK_BYTES));
-    let blocks: Vec<u32> = bytes.chunks_exact(BLOCK_BYTES).map(crc32c).collect();
+    let blocks: Vec<u32> = bytes.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| crc32c(block)).collect();
     let whole = crc32c_append_blocks(crc, blocks.iter().copied());
     (blocks, whole)
 }

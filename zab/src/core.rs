@@ -209,7 +209,7 @@ impl Core {
     fn memberships(&self) -> impl Iterator<Item = &Membership> {
         let pending = self.pending_membership().filter(|_| !mutant!("old-membership-decides"));
         let committed =
-            Some(&self.record.membership).filter(|_| pending.is_none() || !mutant!("new-membership-decides"));
+            (pending.is_none() || !mutant!("new-membership-decides")).then_some(&self.record.membership);
         committed.into_iter().chain(pending)
     }
 

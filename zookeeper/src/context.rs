@@ -5,7 +5,7 @@ use crate::watches::Watches;
 use crate::{Config, ConnectionId, Host};
 use protocol::metrics::Operations;
 use rand_chacha::ChaCha20Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::SocketAddr;

@@ -128,7 +128,7 @@ fn descendants() -> Vec<Pid> {
         let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
         // A zombie whose other threads run is still at work.
         let has_ended = field("State:")?.starts_with(['Z', 'X']) && field("Threads:")? == "1";
-        Some((pid, field("PPid:")?.parse::<i32>().ok()?)).filter(|_| !has_ended)
+        (!has_ended).then_some((pid, field("PPid:")?.parse::<i32>().ok()?))
     };
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let all: Vec<_> =

@@ -245,7 +245,7 @@ impl Reader<'_> {
             }
             _ => {
                 let words = self.words(2 * size, "a weight")?;
-                Ok(words.chunks_exact(2).map(|pair| (pair[0], pair[1])).unzip())
+                Ok(words.as_chunks().0.iter().map(|&[first, second]| (first, second)).unzip())
             }
         }
     }

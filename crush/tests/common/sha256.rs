@@ -15,7 +15,7 @@ pub(crate) fn hex_digest(message: &[u8]) -> String {
     }
     let length_at = padded.len() - 8;
     padded[length_at..].copy_from_slice(&(message.len() as u64 * 8).to_be_bytes());
-    for block in padded.chunks_exact(64) {
+    for block in padded.as_chunks::<64>().0 {
         compress(&mut state, block, &constants);
     }
     state.iter().map(|word| format!("{word:08x}")).collect()
@@ -23,8 +23,8 @@ pub(crate) fn hex_digest(message: &[u8]) -> String {
 
 fn compress(state: &mut [u32], block: &[u8], constants: &[u32]) {
     let mut words = [0u32; 64];
-    for (word, bytes) in words.iter_mut().zip(block.chunks_exact(4)) {
-        *word = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
+    for (word, bytes) in words.iter_mut().zip(block.as_chunks().0) {
+        *word = u32::from_be_bytes(*bytes);
     }
     for t in 16..64 {
         let (w15, w2) = (words[t - 15], words[t - 2]);

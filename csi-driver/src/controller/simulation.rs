@@ -2,7 +2,7 @@
 
 use super::plan::{Binding, Claim, ClaimStep, Volume, VolumeStep};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use super::plan::{Mounter, MounterStep, Server, ServerStep, Share, next_mounter_steps, next_server_step};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 
 const SEEDS: u64 = 2_000;
 const FAULTY_STEPS: usize = 60;

@@ -269,7 +269,7 @@ impl Object {
                 return Err(damaged());
             }
             object.crcs.resize(extent.block as usize, 0);
-            object.crcs.extend(bytes[crc_at..crc_end].chunks_exact(4).map(|raw| le_u32(raw, 0)));
+            object.crcs.extend(bytes[crc_at..crc_end].as_chunks().0.iter().copied().map(u32::from_le_bytes));
             crc_at = crc_end;
             object.extents.push(extent);
         }

@@ -331,7 +331,7 @@ impl Snapshot {
         let from = out.len();
         let whole = extents.read_onto(start, count, out);
         out.resize(from + count as usize * BLOCK_BYTES, 0);
-        for (index, bytes) in out[from..].chunks_exact_mut(BLOCK_BYTES).enumerate() {
+        for (index, bytes) in out[from..].as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().enumerate() {
             let block = block + index as u32;
             if whole.is_err() {
                 // Find the sector that cannot be read.

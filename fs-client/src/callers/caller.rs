@@ -35,7 +35,7 @@ impl Caller {
     pub(crate) fn of(thread: u32) -> Self {
         let shown = match thread {
             0 => None,
-            _ if *IS_OURS => Some(thread).filter(|_| !(*MAY_HIDE && is_hidden(thread))),
+            _ if *IS_OURS => (!(*MAY_HIDE && is_hidden(thread))).then_some(thread),
             _ if thread == std::process::id() => own_number(),
             _ => self_calls::own(thread),
         };

@@ -137,7 +137,7 @@ fn read(buffers: &Buffers, placement: &Placement, sums: &[u8]) -> io::Result<Byt
         return Err(malformed());
     }
     let (mut buffer, mut from) = (buffers.take(), 0);
-    let mut sums = sums.chunks_exact(4);
+    let mut sums = sums.as_chunks::<4>().0.iter();
     for part in &placement.parts {
         let bytes = &mut buffer.space()[from..from + bytes_of(part.blocks)];
         from += bytes.len();
@@ -146,9 +146,9 @@ fn read(buffers: &Buffers, placement: &Placement, sums: &[u8]) -> io::Result<Byt
             continue;
         };
         read_part(path, *offset, bytes)?;
-        for block in bytes.chunks_exact(PLACED_BLOCK_BYTES) {
+        for block in bytes.as_chunks::<PLACED_BLOCK_BYTES>().0 {
             let sum = sums.next().ok_or_else(malformed)?;
-            if crc32c(block).to_le_bytes() != sum && !mutant!("near-read-not-verified") {
+            if crc32c(block).to_le_bytes() != *sum && !mutant!("near-read-not-verified") {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "a block does not match its checksum",

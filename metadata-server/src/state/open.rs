@@ -26,7 +26,7 @@ impl Default for Allowance {
 impl Allowance {
     /// Charges a file, if it fits. Small ones count as 64 KiB, which limits their number.
     pub(crate) fn take(&self, size: u64) -> bool {
-        self.0.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(size.max(64 << 10))).is_ok()
+        self.0.try_update(Relaxed, Relaxed, |left| left.checked_sub(size.max(64 << 10))).is_ok()
     }
 }
 

@@ -5,7 +5,7 @@ use super::*;
 use protocol::call::{Call, Reply, Request};
 use protocol::coordination::{ClaimState, Op, Target};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 use std::collections::{BTreeSet, VecDeque};
 
 const CLIENTS: usize = 4;

@@ -13,7 +13,7 @@ use protocol::object::{
     Outcome, PART_BYTES_MIN, Part, Put, Read, Reading, Refusal, Upload,
 };
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 
 fn context() -> Context {

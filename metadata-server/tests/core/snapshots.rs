@@ -10,7 +10,7 @@ use protocol::snapshot::restore::{Cursor, Finding, Job, Op, Outcome, Pass};
 use protocol::snapshot::{self, Request as Ask};
 use protocol::{Attr, Layout};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];

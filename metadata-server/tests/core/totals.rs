@@ -10,7 +10,7 @@ use protocol::call::{Reply, Request};
 use protocol::meta::{FsckRequest, RenameMode, SetAttr};
 use protocol::quota::{self, LimitsChange, Totals};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 pub(super) const ROOT: InodeId = InodeId::ROOT;
 

@@ -11,7 +11,7 @@ use protocol::coordination::{ClaimState, Kind, Op, Permissions, Read, Reading, T
 use protocol::quota::{self, LimitsChange};
 use protocol::snapshot;
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 use std::collections::VecDeque;
 
 const PRIVATE: Permissions = Permissions { uid: 0, gid: 0, mode: 0o700 };

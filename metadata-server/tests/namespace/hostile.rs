@@ -10,7 +10,7 @@ use metadata_server::state::prep::PrepError;
 use protocol::meta::{NewNode, ReadOp, WriteOp};
 use protocol::{DataServerId, EntryName, FileKind, InodeId, PgId, SessionId};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 use serde::de::DeserializeOwned;
 
 /// Worlds per round, and operations in each.

@@ -182,7 +182,7 @@ impl AsyncUdpSocket for Socket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let was_full = self
             .unbatched
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
             .is_ok();
         let is_taken = OUTBOX.with_borrow_mut(|outbox| outbox.take(&self.this, transmit, !was_full));
         if is_taken { Ok(()) } else { self.send(transmit) }

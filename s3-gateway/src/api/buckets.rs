@@ -26,7 +26,7 @@ pub(super) async fn list_buckets(call: Call, input: ListBucketsInput) -> Answer<
             buckets.push(Bucket {
                 name: Some(name),
                 creation_date: Some(time(created)),
-                bucket_region: None,
+                ..Default::default()
             });
         }
         is_wanted && continuation_token.is_none()
@@ -71,7 +71,7 @@ pub(super) async fn create_bucket(call: Call, input: CreateBucketInput) -> Answe
     call.bucket
         .change(if tags.is_empty() { Op::CreateBucket } else { Op::CreateBucketWith(Setting::Tags(tags)) })
         .await?;
-    answer(CreateBucketOutput { location: Some(format!("/{}", input.bucket)) })
+    answer(CreateBucketOutput { location: Some(format!("/{}", input.bucket)), ..Default::default() })
 }
 
 pub(super) async fn delete_bucket(call: Call, _: DeleteBucketInput) -> Answer<DeleteBucketOutput> {

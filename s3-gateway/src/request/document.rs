@@ -51,14 +51,14 @@ pub(crate) fn normalize(document: &[u8]) -> S3Result<String> {
                 return Err(malformed("it is nested too deeply"));
             }
             (Event::Start(element) | Event::Empty(element), _) => {
-                let name = String::from_utf8_lossy(element.name().0);
+                let name = element.name().0;
                 if let Some((parent, _)) =
                     strict.filter(|(_, children)| !children.split(' ').any(|child| child == name))
                 {
                     return Err(malformed(format!("{parent} cannot have the element {name:.64}")));
                 }
                 if strict.is_some()
-                    && element.attributes().any(|own| !own.is_ok_and(|own| own.key.0.starts_with(b"xmlns")))
+                    && element.attributes().any(|own| !own.is_ok_and(|own| own.key.0.starts_with("xmlns")))
                 {
                     return Err(malformed(format!("{name} cannot have attributes")));
                 }
@@ -72,7 +72,7 @@ pub(crate) fn normalize(document: &[u8]) -> S3Result<String> {
                 return Err(malformed(format!("{parent} cannot have text")));
             }
             (Event::CData(data), _) => {
-                normal.push_str(&escape(String::from_utf8_lossy(data)));
+                normal.push_str(&escape(&**data));
                 continue;
             }
             _ => {}

@@ -27,7 +27,7 @@ use fuser::{
     Request, TimeOrNow, WriteFlags,
 };
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 /// Serves an image as a disk that forgets what was not flushed when it is cut.
 #[derive(Debug, Parser)]

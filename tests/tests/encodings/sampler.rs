@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use postcard::Error;
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visitor};
 
 /// Attempts without a new sample after which a type counts as explored.

@@ -1,7 +1,7 @@
 //! Makes bad inputs of good ones, from a seed.
 
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 /// Bytes and numbers at which decoders go wrong.
 const BYTES: [u8; 8] = [0, 1, 0x7f, 0x80, 0x81, 0xfe, 0xff, 4];

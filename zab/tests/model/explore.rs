@@ -118,9 +118,9 @@ impl Zab {
                     actions
                         .extend((server.accepted..=promised + 1).map(|epoch| Action::Candidate { s, epoch }));
                 }
-                for c in 0..state.candidacies.len() {
+                for (c, candidacy) in state.candidacies.iter().enumerate() {
                     actions.push(Action::Promise { s, c });
-                    if state.candidacies[c].epoch == server.accepted {
+                    if candidacy.epoch == server.accepted {
                         actions.push(Action::Rejoin { s, c });
                         actions.push(Action::FollowEstablished { s, c });
                     }

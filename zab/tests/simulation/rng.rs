@@ -1,7 +1,7 @@
 //! The only source of randomness of a run.
 
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng as _, SeedableRng};
 
 pub(crate) struct Rng(ChaCha8Rng);
 

@@ -10,7 +10,7 @@ use protocol::ranges::Stored;
 use protocol::snapshot::{Described, Page, Reply, Request};
 use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId, Timestamp};
 use rand_chacha::ChaCha8Rng;
-use rand_core::RngCore as _;
+use rand_core::Rng as _;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,7 +1,7 @@
 use super::*;
 use crate::pg::cold::Record;
 use protocol::{DataServerId, StoreUuid};
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 const START: u32 = 4 << 20;
 

@@ -86,7 +86,7 @@ impl LocalCopy {
         let submitted = self.submit(cx, vec![Op::DeleteMeta { key: fill_key(self.pg) }], true)?;
         self.fill = None;
         let base = self.whole_at.map_or(base, |(_, earlier)| base.min(earlier));
-        self.whole_at = Some((submitted.ticket, base)).filter(|_| !mutant!("filled-copy-is-written-at-once"));
+        self.whole_at = (!mutant!("filled-copy-is-written-at-once")).then_some((submitted.ticket, base));
         // What was copied is younger than the operations before it: only a later sync covers it.
         if !mutant!("filled-copy-is-durable-at-once") {
             self.reached.durable = self.reached.durable.min(base);

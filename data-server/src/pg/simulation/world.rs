@@ -9,7 +9,7 @@ use protocol::map::{ClusterMap, PgChange, PgConfig};
 use protocol::replication::PeerMessage;
 use protocol::{DataServerId, MapEpoch, PgId, PoolId, RequestId, SessionId, StoreUuid};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng as _, SeedableRng};
 
 use super::clients::{Clients, Outbound};
 use super::meta::{Metadata, TIMEOUT_MS};

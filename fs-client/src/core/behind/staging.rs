@@ -92,7 +92,7 @@ impl Behind {
     /// The lease of a file that this session has created, and that never had a byte.
     fn fresh(&self, inode: InodeId) -> Option<(&Lease, PoolId)> {
         let lease = self.served(inode).filter(|lease| lease.is_fresh && lease.attr.nlink > 0)?;
-        Some((lease, lease.pool?)).filter(|_| !self.is_changing(lease))
+        (!self.is_changing(lease)).then_some((lease, lease.pool?))
     }
 
     /// Up to which size the file could be staged; 0 if it cannot.

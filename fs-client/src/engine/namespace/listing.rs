@@ -98,7 +98,7 @@ impl Namespace {
         let mut course = Course { counted_at, left: vec![(cookie, left)] };
         while let Some(entry) = entries.front().filter(|_| left > 0) {
             if !take(entry) {
-                listing.ahead.replace(Some((cookie, entries)).filter(|_| !is_fresh));
+                listing.ahead.replace((!is_fresh).then_some((cookie, entries)));
                 break;
             }
             (cookie, left) = (entry.target.2, left - 1);

@@ -73,7 +73,7 @@ impl<'a> Coverage<'a> {
 
     /// Each begins and ends with a snapshot that exists, and no two overlap.
     pub(crate) fn spans(&self, id: InodeId) -> Result<Rc<[Span]>> {
-        let (mut chain, mut next) = (Vec::new(), Some(id).filter(|_| !self.is_idle()));
+        let (mut chain, mut next) = (Vec::new(), (!self.is_idle()).then_some(id));
         while let Some(at) = next.take().filter(|at| !self.spans.borrow().contains_key(at)) {
             self.spans.borrow_mut().insert(at, Rc::default());
             let Some(inode) = row::<Inode>(self.state, &key::inode(at))? else { break };

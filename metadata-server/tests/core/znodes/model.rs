@@ -3,7 +3,7 @@
 use super::*;
 use protocol::znode::path;
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore, SeedableRng};
+use rand_core::{Rng, SeedableRng};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Modelled {

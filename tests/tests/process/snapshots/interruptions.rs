@@ -22,7 +22,7 @@ use protocol::snapshot::{Property, Reply, Request};
 use protocol::znode::{Acl, Lifetime};
 use protocol::{EntryName, InodeId};
 use rand_chacha::ChaCha8Rng;
-use rand_core::{RngCore as _, SeedableRng as _};
+use rand_core::{Rng as _, SeedableRng as _};
 
 use super::commands::small;
 use super::{delete_all, prelude};

@@ -123,7 +123,7 @@ fn resolve(prep: &Prep<'_>, author: Author<'_>, path: &[u8]) -> Result<(InodeId,
     let mut parent = InodeId::ROOT;
     for name in names {
         let entry = prep.dentry(parent, &name?)?.ok_or(Errno::ENOENT)?;
-        parent = Some(entry.inode).filter(|_| entry.kind == FileKind::Directory).ok_or(Errno::ENOTDIR)?;
+        parent = (entry.kind == FileKind::Directory).then_some(entry.inode).ok_or(Errno::ENOTDIR)?;
     }
     check_scope(prep, author, |guard| guard.lookup(parent, &last))?;
     let found = prep.dentry(parent, &last)?.map(|entry| prep.inode(entry.inode)).transpose()?;

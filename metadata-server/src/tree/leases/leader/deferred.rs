@@ -39,7 +39,7 @@ impl<'a> CommitBatch<'a> {
 
     /// Adds a tail, unless the next leader could be one that cannot repeat its answer.
     pub(crate) fn with_tail(self, cx: &Context<'_>, tail: &'a Tail) -> Self {
-        Self { tail: Some(tail).filter(|_| cx.replica.machine.cluster_version() >= TAILS), ..self }
+        Self { tail: (cx.replica.machine.cluster_version() >= TAILS).then_some(tail), ..self }
     }
 
     fn admit_tail(&mut self, cx: &mut Context<'_>, sender: Sender, tail: &Tail) -> Result<(), MetaError> {

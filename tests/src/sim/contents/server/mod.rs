@@ -227,7 +227,7 @@ impl ChunkServer {
             End::RolledBack => self.earlier_disk.take().unwrap_or_else(|| self.disk.process_killed()),
         };
         if how == End::DiskReplaced || (how == End::Stopped && self.earlier_disk.is_none()) {
-            self.earlier_disk = Some(self.disk.process_killed()).filter(|_| how == End::Stopped);
+            self.earlier_disk = (how == End::Stopped).then_some(self.disk.process_killed());
         }
         self.has_lost |= how == End::PowerLost;
         (self.groups, self.promised, self.disk_at, self.is_failing) = (None, None, None, false);

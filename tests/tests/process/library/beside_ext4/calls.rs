@@ -264,7 +264,8 @@ impl Dice<'_> {
             83 => Call::ListXattrs(path),
             84..88 => Call::Read { slot, offset: self.offset(), length: self.offset() as usize },
             88..93 => {
-                let offset = Some(self.offset()).filter(|_| self.below(3) > 0);
+                let offset = self.offset();
+                let offset = (self.below(3) > 0).then_some(offset);
                 Call::Write {
                     slot,
                     offset,
@@ -291,7 +292,8 @@ pub(super) fn choose(rng: &mut ChaCha8Rng, created: &[String], number: usize) ->
             call: Call::Chmod("/".to_owned(), dice.pick(&[0o777, 0o1777, 0o2777])),
         };
     }
-    let (call, base) = (dice.call(), Some(dice.slot()).filter(|_| dice.below(4) == 0));
+    let (call, slot) = (dice.call(), dice.slot());
+    let base = (dice.below(4) == 0).then_some(slot);
     Step {
         user: if matches!(call, Call::LinkOpen { .. }) { USERS[0] } else { dice.pick(&USERS) },
         base,
@@ -308,7 +310,7 @@ pub(super) fn described(
     modified: u64,
 ) -> String {
     let (size, modified) =
-        (Some(size).filter(|_| kind != 'd'), Some(modified).filter(|second| *second < SET_TIMES_END));
+        ((kind != 'd').then_some(size), Some(modified).filter(|second| *second < SET_TIMES_END));
     format!("{kind} {permissions:o} {uid}:{gid}, {links} links, size {size:?}, time {modified:?}")
 }
 
