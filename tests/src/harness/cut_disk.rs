@@ -78,8 +78,8 @@ impl CutDisk {
     /// Serves and mounts it; its file system recovers its journal.
     pub fn power_on(&self) -> anyhow::Result<Power> {
         let own = std::env::current_exe().context("find this program")?;
-        // A test program lies one directory below the tools.
-        let mut places = own.ancestors().skip(1).take(2).map(|directory| directory.join("cutdisk"));
+        // Cargo puts a test program some directories below the tools.
+        let mut places = own.ancestors().skip(1).map(|directory| directory.join("cutdisk"));
         let mut command = Command::new(places.find(|path| path.is_file()).context("cutdisk is not built")?);
         command.arg(&self.image).arg(&self.serve);
         let server = spawn_logged(&mut command, &self.log)?;
