@@ -3,6 +3,7 @@
 mod access_command;
 mod address;
 mod admin;
+mod allocator;
 mod balance_command;
 mod bench_command;
 mod chart;
@@ -87,12 +88,6 @@ use status_command::StatusCommand;
 use std::process::ExitCode;
 use znode_command::ZnodeCommand;
 use zookeeper_command::ZooKeeperCommand;
-
-/// Every request makes and frees dozens of small pieces of memory that live differently long: the C library's
-/// allocator spends a third of a metadata server's time on them. (Without huge pages: with them a server takes 200 MiB
-/// instead of 70, and the kernel spends its time clearing them.)
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// A distributed filesystem.
 #[derive(Debug, Parser)]
@@ -296,6 +291,9 @@ fn main() -> ExitCode {
         end_quietly_when_nobody_reads();
     }
     cli.logging.install();
+    if cli.command.serves() {
+        allocator::purge_periodically();
+    }
     if cli.save_power {
         protocol::transport::let_processors_sleep();
     }
