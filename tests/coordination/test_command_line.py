@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 import struct
+import sys
 from pathlib import Path
 
 from helpers import is_readable, line_of, try_open, wait_for_waiters
@@ -21,6 +22,11 @@ def test_lock_has_the_options_of_flock(a):
     assert run("lock", "options", "sh", "-c", "exit 42").returncode == 42
     assert run("lock", "options", "--", "no-such-program").returncode == 127
     assert (a / ".zabfs/locks/options").read_text() == "free\n"
+
+
+def test_a_command_under_a_lock_may_use_huge_pages():
+    ask = "import ctypes; print(ctypes.CDLL(None).prctl(42, 0, 0, 0, 0))"  # PR_GET_THP_DISABLE
+    assert int(zabfs("lock", "pages", "--", sys.executable, "-c", ask)) == 0
 
 
 def test_a_broken_lock_stops_the_command_and_its_descendants(a, spawn):

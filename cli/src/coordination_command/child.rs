@@ -71,6 +71,8 @@ impl Child {
     /// Starts the command. It is killed if this process dies, and its orphans become children of this process.
     pub(super) fn spawn(command: &mut Command) -> io::Result<Self> {
         set_child_subreaper(Some(getpid()))?;
+        // The allocator turns them off for this process, and the command would inherit that.
+        let _ = rustix::thread::disable_transparent_huge_pages(false);
         #[allow(unsafe_code, reason = "pre_exec has no safe form")]
         // SAFETY: the closure makes one system call, and neither allocates nor locks.
         unsafe {
