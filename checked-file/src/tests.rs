@@ -199,13 +199,19 @@ fn what_was_just_written_is_not_written_again() {
 #[test]
 fn a_large_commit_writes_each_page_about_once() {
     let memory = Memory::default();
-    let database = Database::builder().set_cache_size(64 << 10).create_with_backend(over(&memory)).unwrap();
+    let database = Database::builder().set_cache_size(256 << 10).create_with_backend(over(&memory)).unwrap();
     let write = database.begin_write().unwrap();
-    let mut table = write.open_table(ROWS).unwrap();
-    for row in 0..100_000 {
-        table.insert(row, row).unwrap();
-    }
-    drop(table);
+    let insert_all = |value: u32| {
+        let mut table = write.open_table(ROWS).unwrap();
+        for row in 0..100_000 {
+            table.insert(row, value).unwrap();
+        }
+    };
+    // This grows the file. redb syncs whenever it does, and what was written before a sync is written again.
+    insert_all(1);
+    write.delete_table(ROWS).unwrap();
+    memory.contents().writes = 0;
+    insert_all(2);
     write.commit().unwrap();
     let contents = memory.contents();
     let pages = contents.seen.chunks(PAGE).filter(|page| page.iter().any(|byte| *byte != 0)).count() as u32;
