@@ -241,3 +241,28 @@ fn a_restore_fills_a_file_again_after_a_write_that_was_not_committed() {
         assert!(needs_fill(&mut volume), "filled: {was_filled}");
     }
 }
+
+#[test]
+fn a_mount_lets_go_of_a_leased_file_that_has_grown_since_a_snapshot() {
+    for attaches in [false, true] {
+        let mut volume = Volume::new();
+        let inode = volume.file(ROOT, "a", 1 << 20);
+        let snapshot = volume.take(ROOT, 1);
+        volume.run(resize(inode, 2 << 20)).expect("it fits");
+        let (rig, handle) = (&mut volume.rig, 1);
+        let mount = rig.mount(1);
+        rig.answer(mount.connection, MetaRequest::OpenFile { inode, handle }).expect("it is there");
+        assert_eq!(rig.leased(mount, inode, 0).len(), 1);
+        rig.write(mount, 0, unlink("a")).expect("it is there");
+        assert_eq!([rig.rows(key::PIN), rig.rows(key::WRITE_BEHIND)], [1, 1]);
+        if attaches {
+            rig.attach(mount, 1, &[]);
+        } else {
+            let close = MetaRequest::CloseFile { inode, handle, release_hold: false };
+            rig.answer(mount.connection, close).expect("its own lease is not in the way");
+        }
+        assert_eq!(rig.rows(key::PIN), 0);
+        let shown = volume.read_in(Some(snapshot), ReadOp::Getattr(inode));
+        assert!(matches!(shown, Some(MetaReply::Attr(Attr { size: 0x10_0000, .. }))), "{shown:?}");
+    }
+}

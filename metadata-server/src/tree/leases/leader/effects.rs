@@ -50,6 +50,16 @@ impl Effects {
     }
 }
 
+/// Whether `writes` delete the last pin of an inode.
+fn ends_all_pins(base: &dyn View, writes: &Writes, id: InodeId) -> Result<bool, StoreError> {
+    let first = key::prefix1(key::PIN, id.0);
+    let end = key::prefix_end(&first);
+    let pins = base.scan(&first, &end, usize::MAX)?;
+    Ok(!pins.is_empty()
+        && pins.iter().all(|(row, _)| writes.contains_key(row))
+        && writes.range(first..end).all(|(_, value)| value.is_none()))
+}
+
 /// One inode before and after a transaction. Decoded only where another session may be concerned.
 pub(super) struct Transition {
     effect: Effect,
@@ -66,10 +76,17 @@ impl Transition {
         effect: Effect,
     ) -> Result<Self, StoreError> {
         let row = key::inode(id);
-        let after = writes.get(&row).map(|value| match value {
+        let after: Option<Found<Inode>> = writes.get(&row).map(|value| match value {
             Some(bytes) => postcard::from_bytes(bytes).map_or(Found::Broken, Found::Value),
             None => Found::Absent,
         });
+        let after = match after {
+            // Only snapshots keep it, and they may cut it. The mount that lets go of it can answer no recall while it attaches.
+            Some(Found::Value(kept)) if kept.attr.nlink == 0 && ends_all_pins(base, writes, id)? => {
+                Some(Found::Absent)
+            }
+            after => after,
+        };
         Ok(Self { effect, before: find(base, &row)?, after })
     }
 
