@@ -248,7 +248,14 @@ fn a_mount_lets_go_of_a_leased_file_that_has_grown_since_a_snapshot() {
         let mut volume = Volume::new();
         let inode = volume.file(ROOT, "a", 1 << 20);
         let snapshot = volume.take(ROOT, 1);
-        volume.run(resize(inode, 2 << 20)).expect("it fits");
+        volume.rig.lease(volume.admin, inode, WriteMode::Extending).expect("nobody else writes");
+        let Some(MetaReply::View(view)) = volume.read_in(None, ReadOp::View { inode, known: 0 }) else {
+            panic!("no view")
+        };
+        let (truncate_seq, end) = (view.truncate_seq(), 2 << 20);
+        let commit = WriteOp::CommitWrite { inode, truncate_seq, end, allocated: 0, kill_privileges: false };
+        volume.run(commit).expect("it is held");
+        volume.rig.lease(volume.admin, inode, WriteMode::None).expect("it ends");
         let (rig, handle) = (&mut volume.rig, 1);
         let mount = rig.mount(1);
         rig.answer(mount.connection, MetaRequest::OpenFile { inode, handle }).expect("it is there");
