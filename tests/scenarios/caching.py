@@ -168,14 +168,17 @@ def change_the_rest(directory):
 
 
 def waits_for(mount, directory, change):
-    """Makes a change, and returns whether it was seen waiting for that mount."""
-    has_waited = False
+    """Makes a change, and returns whether it was seen waiting for that mount.
+
+    A removal is listed for one round trip even if nothing is awaited: it is sent again, to keep the file for that mount.
+    """
+    sightings = 0
     with ThreadPoolExecutor() as pool:
         changing = pool.submit(change)
         while wait([changing], 0.01).not_done:
-            has_waited |= f"pid {mount} mount " in (directory.parent / ".zabfs/waiting").read_text()
+            sightings += f"pid {mount} mount " in (directory.parent / ".zabfs/waiting").read_text()
         changing.result()
-    return has_waited
+    return sightings > 10
 
 
 def read_everything(a, b):
