@@ -40,6 +40,8 @@ pub struct OpenTable {
     unseen: BTreeMap<SessionId, BTreeMap<u64, InodeId>>,
     /// What stale sessions may have opened under a name lease, too late to announce it.
     guesses: BTreeMap<SessionId, (BTreeSet<InodeId>, Allowance)>,
+    /// Stale sessions whose open files no leader knows, each with the first inode number that it cannot have open.
+    unreported: BTreeMap<SessionId, InodeId>,
 }
 
 impl OpenTable {
@@ -115,6 +117,7 @@ impl OpenTable {
     pub fn forget(&mut self, session: SessionId) {
         self.unknown.remove(&session);
         self.guesses.remove(&session);
+        self.unreported.remove(&session);
         self.unseen.remove(&session);
         for inode in self.by_session.remove(&session).unwrap_or_default() {
             if let Some(sessions) = self.by_inode.get_mut(&inode) {
@@ -152,12 +155,29 @@ impl OpenTable {
         }
     }
 
+    /// Counts a stale session as having every inode below `end` open.
+    pub(crate) fn assume_open_below(&mut self, session: SessionId, end: InodeId) {
+        self.unreported.insert(session, end);
+    }
+
+    /// Whether every removed file is kept for a stale session, because its open files are unknown.
+    pub(crate) fn is_unreported(&self, session: SessionId) -> bool {
+        self.unreported.contains_key(&session)
+    }
+
+    /// An upper bound of the number of inodes that a session is known to have open.
+    pub(crate) fn count(&self, session: SessionId) -> usize {
+        self.by_session.get(&session).map_or(0, BTreeSet::len) + self.unseen.get(&session).map_or(0, BTreeMap::len)
+    }
+
     /// The stale sessions for which a file that loses its last name is kept on a guess. Charges their allowances.
     pub(crate) fn guessers(&self, inode: InodeId, size: u64) -> Vec<SessionId> {
         let keeps = |(inodes, allowance): &(BTreeSet<InodeId>, Allowance)| {
             inodes.contains(&inode) && allowance.take(size)
         };
-        self.guesses.iter().filter(|(_, guess)| keeps(guess)).map(|(session, _)| *session).collect()
+        let leased = self.guesses.iter().filter(|(_, guess)| keeps(guess)).map(|(session, _)| *session);
+        let unreported = self.unreported.iter().filter(|(_, end)| inode < **end).map(|(session, _)| *session);
+        leased.chain(unreported).collect()
     }
 
     /// Whether a session other than this one executes the file.

@@ -229,7 +229,7 @@ impl Prep<'_> {
 
     /// The inodes that a session pins.
     pub fn pins(&self, id: SessionId) -> Result<Vec<InodeId>> {
-        sessions::pins(self, id)
+        sessions::pins(self, id, usize::MAX)
     }
 
     /// The inodes that stored replies opened for a session, by sequence.

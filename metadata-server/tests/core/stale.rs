@@ -58,6 +58,57 @@ fn a_silent_mount_keeps_its_open_files_also_under_the_next_leader() {
 }
 
 #[test]
+fn a_mount_that_is_silent_since_an_earlier_leader_keeps_its_open_files() {
+    for later_leaders in [0, 1] {
+        let mut rig = Rig::new();
+        let (silent, other) = (rig.patient_mount(1), rig.open(2));
+        let inode = opened(rig.write(silent, 1, create("open", Some(1))));
+        // More than one transaction releases.
+        let names: Vec<_> = (0..5_000).map(|number| format!("closed-{number}")).collect();
+        let closed: Vec<_> = names.iter().map(|text| rig.file(other, text)).collect();
+        rig.insist(other, &resize(inode, 1 << 30)).expect("a size");
+        rig.lead();
+        let mut other = rig.attach(other, 2, &[]);
+        rig.pass(2 * SILENCE_MS, &[other]);
+        for _ in 0..later_leaders {
+            rig.lead();
+            other = rig.attach(other, 2, &[]);
+        }
+        let newer = rig.file(other, "newer");
+        for text in names.iter().map(String::as_str).chain(["open", "newer"]) {
+            rig.insist(other, &unlink(text)).expect("it is there");
+        }
+        assert!(rig.lives(silent) && rig.exists(inode));
+        assert!(!rig.exists(newer), "the silent mount cannot know it");
+
+        let back = rig.attach(silent, 1, &[(inode, 1), (InodeId::ROOT, 2)]);
+        assert!(rig.exists(inode) && !closed.iter().any(|inode| rig.exists(*inode)));
+        let unopened = rig.file(other, "unopened");
+        rig.pass(SILENCE_MS, &[other]);
+        rig.lead();
+        let other = rig.attach(other, 2, &[]);
+        rig.insist(other, &unlink("unopened")).expect("it is there");
+        assert!(rig.lives(back) && !rig.exists(unopened), "this time its open files were known");
+    }
+}
+
+#[test]
+fn a_full_disk_ends_a_stale_session_for_which_every_removed_file_is_kept() {
+    let mut rig = Rig::new();
+    let (silent, other) = (rig.patient_mount(1), rig.mount(2));
+    let inode = rig.file(other, "f");
+    rig.lead();
+    let other = rig.attach(other, 2, &[]);
+    rig.pass(2 * SILENCE_MS, &[other]);
+    rig.core.handle_disk(0);
+    rig.pass(2_000, &[other]);
+    assert!(rig.lives(silent), "it keeps nothing yet");
+    rig.insist(other, &unlink("f")).expect("it is there");
+    rig.pass(2_000, &[other]);
+    assert!(!rig.lives(silent) && !rig.exists(inode));
+}
+
+#[test]
 fn a_file_whose_creation_is_unanswered_is_kept_by_a_leader_that_never_heard_the_mount() {
     let mut rig = Rig::new();
     let (silent, other) = (rig.patient_mount(1), rig.open(2));

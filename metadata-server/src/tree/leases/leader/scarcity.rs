@@ -46,7 +46,8 @@ pub(crate) fn watch_space(cx: &mut Context<'_>) -> Result<(), MetaError> {
         let deferring = holders(&cx.replica.machine.proposed());
         cx.replica.stored(deferring)?.into_iter().for_each(|session| spare_space(cx, session));
     }
-    if cx.leases.scarcity.pools.is_empty() { Ok(()) } else { sessions::free_stale_pins(cx) }
+    let is_short = !cx.leases.scarcity.pools.is_empty() || cx.replica.room.is_short();
+    if is_short { sessions::free_stale_pins(cx) } else { Ok(()) }
 }
 
 /// Asks a session for its write-behind leases if a pool is nearly full. One that is away is asked when it returns.

@@ -3,6 +3,7 @@
 pub(super) mod replies;
 pub(super) mod stale;
 
+use super::prep::stale::{PINS_MAX, WHOLE_TREE};
 use super::prep::{
     self, end_session, go_on_ending, open_session, opened_by_replies, release_pins, set_scope,
 };
@@ -154,9 +155,11 @@ fn attached(session: SessionId) -> Step {
 fn drop_needless_pins(cx: &mut Context<'_>, session: SessionId) -> Flow {
     end_return(cx, session)?;
     let machine = &cx.replica.machine;
-    let pins = machine.prepare(cx.now.wall, |prep| prep::pins(prep, session));
+    let limit = machine.open.count(session) + PINS_MAX;
+    let pins = machine.prepare(cx.now.wall, |prep| prep::pins(prep, session, limit));
     let pins = pins.map(|(_, pins)| pins).unwrap_or_default();
-    let needless: Vec<_> = pins.into_iter().filter(|i| !machine.open.is_open(session, *i)).collect();
+    let is_needless = |inode: &InodeId| *inode == WHOLE_TREE || !machine.open.is_open(session, *inode);
+    let needless: Vec<_> = pins.into_iter().filter(is_needless).collect();
     if needless.is_empty() {
         return session_reply(cx, session).map(Next::Reply);
     }

@@ -13,10 +13,10 @@
 use super::end_session_and_note;
 use crate::cluster::interface::{cluster_version, stale_seconds};
 use crate::replica::{AnyReplica, ClientId, Message, Next, expiry_failed, settle};
-use crate::state::{Inode, StoreError, View, key, load};
+use crate::state::{Counters, Inode, StoreError, View, key, load};
 use crate::tree::leases::{self, ASSUMED_HANDLE, Leases};
 use crate::tree::pipeline::{self, Growth};
-use crate::tree::sessions::prep::stale::{grace, grant_grace, is_awaited, make_stale};
+use crate::tree::sessions::prep::stale::{WHOLE_TREE, grace, grant_grace, is_awaited, make_stale};
 use crate::tree::{Context, Flow, Step};
 use protocol::call::Reply;
 use protocol::coordination::LockReport;
@@ -25,7 +25,7 @@ use protocol::meta::{LockEntry, LockRequest, LockResource, MetaError, SessionSta
 use protocol::presence::{PLACE_BYTES_MAX, Presence, Stop};
 use protocol::text::escape;
 use protocol::version::STALE_SESSIONS;
-use protocol::{SessionId, Timestamp};
+use protocol::{InodeId, SessionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most stale sessions. Beyond it, the oldest ends.
@@ -63,6 +63,10 @@ impl Mounts {
                 self.stale.insert(*id, since);
                 leases.forget_readers(*id);
                 replica.machine.open.forget(*id);
+                let state = replica.machine.committed();
+                let end = state.get(&key::pin(WHOLE_TREE, *id))?.map(|_| next_inode(&state)).transpose()?;
+                drop(state);
+                end.into_iter().for_each(|end| replica.machine.open.assume_open_below(*id, end));
             }
         }
         Ok(())
@@ -97,6 +101,11 @@ impl Mounts {
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.stale.len(), self.stopped.len())
     }
+}
+
+/// The lowest inode number that no client has been told.
+fn next_inode(state: &dyn View) -> Result<InodeId, StoreError> {
+    Ok(InodeId(load::<Counters>(state, &key::system("counters"))?.unwrap_or_default().next_inode))
 }
 
 pub(crate) fn announce(cx: &mut Context<'_>, client: ClientId, presence: Presence) -> Flow {
@@ -138,6 +147,8 @@ pub(super) fn keep_silent(cx: &mut Context<'_>, session: SessionId) -> Result<bo
         return Ok(false);
     }
     let open = cx.replica.machine.open.inodes_of(session, ASSUMED_HANDLE);
+    let end = open.is_none().then(|| next_inode(&cx.replica.machine.proposed())).transpose();
+    let end = cx.replica.stored(end)?;
     let Some(since) = cx.propose_for(Some(session), |prep| make_stale(prep, session, open))?.0 else {
         // The next tick goes on.
         expiry_failed(&mut cx.replica.clocks, session);
@@ -149,7 +160,16 @@ pub(super) fn keep_silent(cx: &mut Context<'_>, session: SessionId) -> Result<bo
     mounts.returning.remove(&session);
     mounts.stopped.remove(&session);
     cx.replica.machine.open.forget(session);
-    cx.replica.machine.open.guess(session, cx.leases.names(session));
+    match end {
+        Some(end) => {
+            tracing::warn!(
+                "the open files of session {session} are unknown, so removed files keep their space until it returns or \
+                 ends; if its mount is gone, run 'zabfs session evict {session}'"
+            );
+            cx.replica.machine.open.assume_open_below(session, end);
+        }
+        None => cx.replica.machine.open.guess(session, cx.leases.names(session)),
+    }
     if let Some(client) = cx.replica.attached.remove(&session) {
         cx.replica.send(Message::Close { client, why: "the session was silent for its timeout" });
     }
@@ -225,7 +245,8 @@ pub(crate) fn clear_stale_locks(
     if others.is_empty() { Ok(()) } else { Err(MetaError::Busy) }
 }
 
-/// A pool is nearly full. Stale sessions that keep removed files in it end, if another client could use the space.
+/// A pool or the leader's disk is nearly full. Stale sessions that keep removed files there end, if another client could
+/// use the space.
 pub(crate) fn free_stale_pins(cx: &mut Context<'_>) -> Result<(), MetaError> {
     let is_client =
         |client: &ClientId| cx.replica.clients.get(client).is_some_and(|client| client.makes_calls);
@@ -235,8 +256,15 @@ pub(crate) fn free_stale_pins(cx: &mut Context<'_>) -> Result<(), MetaError> {
     let state = cx.replica.machine.committed();
     let keeps_space = |session: SessionId| -> Result<bool, StoreError> {
         let prefix = [&key::prefix1(key::OWNED, session.0)[..], &[key::OWNED_PIN]].concat();
-        for (row, _) in state.scan(&prefix, &key::prefix_end(&prefix), PINS_SEEN_MAX)? {
-            let id = protocol::InodeId(key::number_at(&row, prefix.len()).unwrap_or_default());
+        let pins = state.scan(&prefix, &key::prefix_end(&prefix), PINS_SEEN_MAX)?;
+        // Nothing else limits what such a session keeps.
+        if cx.replica.machine.open.is_unreported(session)
+            && (pins.len() == PINS_SEEN_MAX || (pins.len() > 1 && cx.replica.room.is_short()))
+        {
+            return Ok(true);
+        }
+        for (row, _) in pins {
+            let id = InodeId(key::number_at(&row, prefix.len()).unwrap_or_default());
             if let Some(file) = load::<Inode>(&state, &key::inode(id))?
                 && file.attr.nlink == 0
                 && file.chunked

@@ -140,11 +140,11 @@ pub(crate) fn release_pins(
     Ok(())
 }
 
-/// The inodes that a session pins.
-pub(crate) fn pins(prep: &Prep<'_>, id: SessionId) -> Result<Vec<InodeId>> {
+/// The first `limit` inodes that a session pins.
+pub(crate) fn pins(prep: &Prep<'_>, id: SessionId, limit: usize) -> Result<Vec<InodeId>> {
     let mut prefix = key::prefix1(key::OWNED, id.0);
     prefix.push(key::OWNED_PIN);
-    let keys = prep.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)?;
+    let keys = prep.draft.scan(&prefix, &key::prefix_end(&prefix), limit)?;
     Ok(keys.iter().filter_map(|(k, _)| key::number_at(k, 10)).map(InodeId).collect())
 }
 

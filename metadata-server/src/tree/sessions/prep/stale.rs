@@ -1,9 +1,10 @@
 //! The rows of [stale](protocol::presence) sessions.
 //!
 //! The files that a session has open are leader memory. A stale session cannot name them to the next leader, so it gets a
-//! pin on each, whether or not the file has a name.
+//! pin on each, whether or not the file has a name. If it has not named them to this leader either, it pins the
+//! [whole tree](WHOLE_TREE).
 
-use super::opened_by_replies;
+use super::pins;
 use crate::state::open::Allowance;
 use crate::state::{Inode, Result, StoreError, View, encode, key, load};
 use crate::tree::Prep;
@@ -13,7 +14,10 @@ use protocol::{InodeId, SessionId, Timestamp};
 use std::collections::BTreeSet;
 
 /// Most pins that one transaction takes or releases.
-const PINS_MAX: usize = 4096;
+pub(crate) const PINS_MAX: usize = 4096;
+
+/// The root's pin, which stands for all files: each that loses its last name is kept for the stale session.
+pub(crate) const WHOLE_TREE: InodeId = InodeId::ROOT;
 
 type Stored<T> = std::result::Result<T, StoreError>;
 
@@ -92,25 +96,37 @@ pub(crate) fn make_stale(
     open: Option<BTreeSet<InodeId>>,
 ) -> Result<Option<Timestamp>> {
     prep.check_open(session)?;
-    let (pinned, is_known) = (owned_inodes(&prep.draft, session, key::OWNED_PIN)?, open.is_some());
-    let mut wanted = open.unwrap_or_else(|| pinned.clone());
-    // A creation that it repeats on its return is answered with the file as opened.
-    if !is_known {
-        wanted.extend(opened_by_replies(prep, session)?.into_iter().map(|(_, inode)| inode));
+    let is_done = match open {
+        Some(open) => pin_open_files(prep, session, open)?,
+        None => {
+            prep.pin(session, WHOLE_TREE);
+            true
+        }
+    };
+    if is_done {
+        prep.draft.put(key::grace(session), encode(&Some(prep.time)));
     }
+    Ok(is_done.then_some(prep.time))
+}
+
+/// Moves a session's pins to the files that it has open. `false` if another step has to follow.
+fn pin_open_files(prep: &mut Prep<'_>, session: SessionId, mut wanted: BTreeSet<InodeId>) -> Result<bool> {
     for kind in [key::OWNED_HOLD, key::OWNED_WRITER] {
         wanted.extend(owned_inodes(&prep.draft, session, kind)?);
     }
+    // If there are more pins, this step is full before it reaches them.
+    let pinned = BTreeSet::from_iter(pins(prep, session, wanted.len() + 2 * PINS_MAX + 1)?);
     // The other pins are those of files that it may have opened unannounced.
     let allowance = Allowance::default();
     for inode in pinned.difference(&wanted.clone()).take(PINS_MAX) {
         let file = load::<Inode>(&prep.draft, &key::inode(*inode))?;
         wanted.extend(file.is_some_and(|file| allowance.take(file.attr.size)).then_some(*inode));
     }
+    wanted.remove(&WHOLE_TREE);
     let mut steps = 0;
     for inode in wanted.symmetric_difference(&pinned) {
         if steps == PINS_MAX || prep.is_release_full() {
-            return Ok(None);
+            return Ok(false);
         }
         if pinned.contains(inode) {
             prep.unpin(session, *inode)?;
@@ -121,6 +137,5 @@ pub(crate) fn make_stale(
         }
         steps += 1;
     }
-    prep.draft.put(key::grace(session), encode(&Some(prep.time)));
-    Ok(Some(prep.time))
+    Ok(true)
 }
