@@ -199,11 +199,29 @@ def hold_open(path):
         yield file.read()
 
 
+def settle_heartbeats(mount, directory):
+    """Returns when a mount that got SIGSTOP or SIGKILL sends nothing more, and the leader has answered what it sent."""
+
+    def is_still():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            threads = Path(f"/proc/{mount}/task").iterdir()
+            return all((thread / "stat").read_text().rpartition(") ")[2][0] in "TZ" for thread in threads)
+        return not Path(f"/proc/{mount}").exists()
+
+    wait_until("the mount stands still", is_still)
+    # Each takes a round of the quorum, as a heartbeat does, and recalls nothing.
+    for number in range(3):
+        with open(directory.parent / f".zabfs/locks/round-{number}", "w"):
+            pass
+
+
 def a_frozen_reader_delays_a_writer_once(a, b, mount):
     read_everything(a, b)
     reader = Actor(hold_open, a / "removed")
     reader.step()
     with frozen(mount):
+        # A heartbeat that is still on its way would extend the leases after their first recall.
+        settle_heartbeats(mount, b)
         # The reader's session outlasts the test, so only the end of its leases can end this wait.
         expect(waits_for(mount, b, lambda: (b / "small").write_bytes(b"new")), True, "the first change waits")
         expect(waits_for(mount, b, lambda: change_the_rest(b)), False, "later changes wait")
@@ -215,6 +233,7 @@ def a_frozen_reader_delays_a_writer_once(a, b, mount):
 def a_killed_reader_delays_a_writer_once(a, b, mount):
     read_everything(a, b)
     os.kill(int(mount), signal.SIGKILL)
+    settle_heartbeats(mount, b)
     (b / "small").write_bytes(b"new")
     expect(waits_for(mount, b, lambda: change_the_rest(b)), False, "later changes wait")
 
