@@ -33,7 +33,7 @@ pub(super) fn in_both_modes(scene: &Scene) -> anyhow::Result<()> {
 
         dd if=/dev/urandom of=$p/big bs=1k seek=100 count=10 conv=notrunc status=none; fallocate -p -o 2M -l 1M $p/big
         mv $p/a/b $p/b; mv $p/a $p/b/a; mv $p/c $p.outside/; mv $p.outside/f $p/; echo two > $p/b/small
-        python3 -c 'import mmap, os, sys; f = os.open(sys.argv[1], os.O_RDWR); m = mmap.mmap(f, 0); m[9:10] = b"x"; m.flush()
+        python3 -c 'import mmap, os, sys; f = os.open(sys.argv[1], os.O_RDWR); m = mmap.mmap(f, 0); m[9] ^= 1; m.flush()
 os.copy_file_range(f, f, 1000, 0, 4500000)' $p/big
         same $s/one $d.copy
         is "$(ls -a $p | xargs) $(ls $p/b/.snap) $(cat $p/b/.snap/one/small) $(ls $p.outside/c/.snap/one)" '. .. b big f one one fifo'
