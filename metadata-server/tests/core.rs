@@ -189,7 +189,7 @@ impl Rig {
             voters: BTreeMap::new(),
             pool_size: 2,
             down_out_ms: 30_000,
-            space_reserve: 0,
+            space_reserve: 1,
             tickets: TicketSecret([9; 32]),
         };
         let mut core = Core::new(config, rows).expect("a state");

@@ -167,7 +167,8 @@ impl OpenTable {
 
     /// An upper bound of the number of inodes that a session is known to have open.
     pub(crate) fn count(&self, session: SessionId) -> usize {
-        self.by_session.get(&session).map_or(0, BTreeSet::len) + self.unseen.get(&session).map_or(0, BTreeMap::len)
+        self.by_session.get(&session).map_or(0, BTreeSet::len)
+            + self.unseen.get(&session).map_or(0, BTreeMap::len)
     }
 
     /// The stale sessions for which a file that loses its last name is kept on a guess. Charges their allowances.

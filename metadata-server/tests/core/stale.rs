@@ -95,10 +95,10 @@ fn a_mount_that_is_silent_since_an_earlier_leader_keeps_its_open_files() {
 #[test]
 fn a_full_disk_ends_a_stale_session_for_which_every_removed_file_is_kept() {
     let mut rig = Rig::new();
-    let (silent, other) = (rig.patient_mount(1), rig.mount(2));
-    let inode = rig.file(other, "f");
+    let silent = rig.patient_mount(1);
+    let inode = rig.file(silent, "f");
     rig.lead();
-    let other = rig.attach(other, 2, &[]);
+    let other = rig.patient_mount(2);
     rig.pass(2 * SILENCE_MS, &[other]);
     rig.core.handle_disk(0);
     rig.pass(2_000, &[other]);
