@@ -4,6 +4,7 @@
 //! What is suspicious is looked at again, live: only what is wrong then too is told, and only that is repaired.
 
 mod ask;
+mod buckets;
 mod keepers;
 mod report;
 mod spool;
@@ -21,7 +22,7 @@ use fs_client::meta::leader::Leader;
 use metadata_server::fsck::check::cycles;
 use metadata_server::fsck::objects::compare;
 use metadata_server::fsck::totals::TotalsChecker;
-use metadata_server::fsck::{BYTES_PER_INODE, Checker, Counts, Part, Suspect, Suspicion};
+use metadata_server::fsck::{Checker, Counts, Part, Suspect, Suspicion};
 use metadata_server::state::key;
 use metadata_server::state::record::Dentry;
 use protocol::data::LIST_MAX;
@@ -64,7 +65,7 @@ pub(crate) struct FsckCommand {
     /// Compare the namespace with itself only
     #[arg(long)]
     no_objects: bool,
-    /// Memory for comparing, in MiB or as a size such as 2G; what does not fit is gone through in more passes
+    /// Memory for comparing, in MiB or as a size such as 2G; what does not fit is compared in parts
     #[arg(long, value_name = "MIB", default_value_t = 256, value_parser = protocol::units::mebibytes::<u64>)]
     memory: u64,
     /// Directory on a local disk for what is compared [default: $TMPDIR or /tmp]
@@ -99,7 +100,10 @@ impl FsckCommand {
         let leader = Leader::new(admin.endpoint.clone(), admin.metadata_addresses().to_vec());
         let mut run = Run {
             ask: Ask::new(admin.endpoint.clone(), leader).await?,
-            spool: Spool::new(&self.scratch.clone().unwrap_or_else(std::env::temp_dir))?,
+            spool: Spool::new(
+                &self.scratch.clone().unwrap_or_else(std::env::temp_dir),
+                self.memory.max(1).saturating_mul(1 << 20),
+            )?,
             report: Report::default(),
             repair: self.repair,
             said: Instant::now(),
@@ -109,7 +113,7 @@ impl FsckCommand {
             run.fetch_objects().await?;
             run.report.add_stripes(stripes::survey(&mut run.ask, &admin).await?);
         }
-        let suspects = run.compare(self.memory, self.no_objects).await?;
+        let suspects = run.compare(self.no_objects).await?;
         let names = run.names_of(&suspects)?;
         run.look_at_all(suspects, &names).await?;
         run.report.seconds = started.elapsed().as_secs_f64();
@@ -179,40 +183,44 @@ impl Run {
         Ok(())
     }
 
-    /// Goes through everything, in as many passes as memory makes necessary.
-    async fn compare(&mut self, memory_mib: u64, no_objects: bool) -> anyhow::Result<Vec<Suspect>> {
-        let mut inodes = 0u64;
-        self.spool.each_row(|row, _, _| inodes += u64::from(row.first() == Some(&key::INODE)))?;
-        let parts = (inodes * BYTES_PER_INODE).div_ceil((memory_mib << 20).max(1 << 20)).max(1);
-        self.report.passes = parts;
+    /// Goes through everything, a part at a time.
+    async fn compare(&mut self, no_objects: bool) -> anyhow::Result<Vec<Suspect>> {
         let (mut counts, mut suspects, mut directories) = (Counts::default(), Vec::new(), Vec::new());
         let (mut last, mut totals) = (None, TotalsChecker::default());
-        for number in 0..parts {
-            self.progress(|| format!("pass {} of {parts}", number + 1));
-            let part = Part { number, of: parts };
-            self.spool.each_row(|row, value, _| totals.row(part, row, value))?;
-            totals.end_part();
+        for part in self.spool.parts() {
+            self.report.passes = part.of;
+            self.progress(|| format!("part {} of {}", part.number + 1, part.of));
+            self.spool.each_row(part, |row, value, _| totals.row(part, row, value))?;
+            totals
+                .take_shares()
+                .try_for_each(|(directory, share)| self.spool.keep_share(directory, &share))?;
             let mut checker = Checker::new(part);
-            self.spool.each_row(|row, value, length| checker.row(row, value, length))?;
-            self.spool.each_object(|pg, object| checker.object(pg, &object))?;
-            let check = checker.finish();
+            self.spool.each_row(part, |row, value, length| checker.row(row, value, length))?;
+            self.spool.each_object(part, |pg, object| checker.object(pg, &object))?;
+            let mut check = checker.finish();
+            if no_objects {
+                check
+                    .suspects
+                    .iter_mut()
+                    .for_each(|suspect| suspect.why.retain(|why| !OBJECTS.contains(why)));
+            }
             counts.add(&check.counts);
             directories.extend(check.directories);
-            suspects.extend(check.suspects);
+            suspects.extend(check.suspects.into_iter().filter(|suspect| !suspect.why.is_empty()));
+            suspects.truncate(SUSPECTS_MAX + 1);
             last = Some(check.system);
         }
-        if no_objects {
-            for suspect in &mut suspects {
-                suspect.why.retain(|why| !OBJECTS.contains(why));
-            }
-            suspects.retain(|suspect| !suspect.why.is_empty());
+        for part in self.spool.parts() {
+            self.spool.each_share(part, |directory, share| totals.add_share(directory, share))?;
+            totals.end_shares();
         }
+        directories.sort_unstable();
+        let totals = totals.finish_with(&directories);
         for inode in cycles(directories) {
             suspects.push(Suspect { inode, why: [Suspicion::Unreachable].into(), pools: BTreeSet::new() });
         }
         self.report.counted(&counts);
         let wrong = last.map_or_else(Vec::new, |system| system.compare(&counts));
-        let totals = totals.finish();
         self.report.is_counting = totals.is_none();
         self.counts(&wrong, &totals.unwrap_or_default()).await?;
         if suspects.len() > SUSPECTS_MAX {
@@ -264,19 +272,23 @@ impl Run {
         if wanted.is_empty() {
             return Ok(names);
         }
-        self.spool.each_row(|row, value, _| {
+        let mut take = |part: Part, row: &[u8], value: &[u8]| {
             let (Some(&key::DENTRY), Some(parent)) = (row.first(), key::number_at(row, 1)) else { return };
             let (Ok(name), Ok(entry)) = (EntryName::new(&row[9..]), postcard::from_bytes::<Dentry>(value))
             else {
                 return;
             };
-            if wanted.contains(&entry.inode) {
+            // The part of its directory has the entry too.
+            if wanted.contains(&entry.inode) && Part::containing(entry.inode, part.of) == part {
                 let known = names.entry(entry.inode).or_default();
                 if known.len() < FSCK_NAMES_MAX {
                     known.push((InodeId(parent), name));
                 }
             }
-        })?;
+        };
+        for part in self.spool.parts() {
+            self.spool.each_row(part, |row, value, _| take(part, row, value))?;
+        }
         Ok(names)
     }
 

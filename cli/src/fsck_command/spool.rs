@@ -1,35 +1,67 @@
-//! What is compared, on local disk: rows and lists of objects are taken from the cluster once and gone through as
-//! often as memory makes necessary.
+//! What is compared, on local disk. Rows and objects are taken from the cluster once, and dealt to the [parts](Part) that need
+//! them, so the time to compare does not depend on the number of parts.
 
+use super::buckets::Buckets;
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use metadata_server::disk_layer::next_row;
-use metadata_server::fsck::Checker;
-use protocol::PgId;
+use metadata_server::fsck::{BYTES_PER_INODE, Checker, Part};
+use metadata_server::state::key;
 use protocol::data::ListedObject;
-use std::fs::File;
-use std::io::{BufReader, BufWriter, Read, Seek, SeekFrom, Write};
-use std::path::Path;
+use protocol::{InodeId, PgId};
+use std::path::{Path, PathBuf};
 
-/// A row: lengths of key, kept value and value, then key and kept value.
-const ROW_HEADER_BYTES: usize = 12;
-/// An object: group, inode, chunk, size, allocated.
-const OBJECT_BYTES: usize = 36;
+const GARBLED: &str = "the scratch directory has changed what was written to it";
 
-/// See the module. The files have no names and go with the process.
+/// The lists that each part has.
+#[derive(Clone, Copy)]
+enum List {
+    Rows,
+    Objects,
+    Shares,
+}
+
+const LISTS: usize = 3;
+/// The list of the rows that every part needs, which precedes those of the parts.
+const COMMON: usize = 0;
+
+/// See the module.
 pub(crate) struct Spool {
-    rows: BufWriter<File>,
-    objects: BufWriter<File>,
+    dir: PathBuf,
+    memory: u64,
+    /// Inodes come first in the order of keys. While they are being counted, there is one part.
+    counted: Option<u64>,
+    parts: u64,
+    buckets: Buckets,
+}
+
+fn index(part: Part, list: List) -> usize {
+    COMMON + 1 + part.number as usize * LISTS + list as usize
+}
+
+/// The key, the kept value and the value's length in a row's record.
+fn parse_row(record: &[u8]) -> Option<(&[u8], &[u8], usize)> {
+    let (key_length, rest) = record.split_first_chunk()?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let (key, kept) = rest.split_at_checked(u32::from_le_bytes(*key_length) as usize)?;
+    Some((key, kept, u32::from_le_bytes(*length) as usize))
 }
 
 impl Spool {
-    pub(crate) fn new(dir: &Path) -> anyhow::Result<Self> {
-        let make =
-            || tempfile::tempfile_in(dir).with_context(|| format!("cannot make a file in {}", dir.display()));
+    /// A spool in `dir`, each of whose parts can be compared in `memory` bytes.
+    pub(crate) fn new(dir: &Path, memory: u64) -> anyhow::Result<Self> {
         Ok(Self {
-            rows: BufWriter::with_capacity(256 << 10, make()?),
-            objects: BufWriter::with_capacity(256 << 10, make()?),
+            dir: dir.into(),
+            memory,
+            counted: Some(0),
+            parts: 1,
+            buckets: Buckets::new(dir, 1 + LISTS)?,
         })
+    }
+
+    pub(crate) fn parts(&self) -> impl Iterator<Item = Part> + use<> {
+        let of = self.parts;
+        (0..of).map(move |number| Part { number, of })
     }
 
     /// Keeps of rows what is compared. Returns how many there were.
@@ -42,115 +74,132 @@ impl Spool {
             if !Checker::needs_row(&key) {
                 continue;
             }
-            let kept = if Checker::needs_value(&key) { &value[..] } else { &[] };
-            for length in [key.len(), kept.len(), value.len()] {
-                self.rows.write_all(&(length as u32).to_le_bytes()).context(FULL)?;
+            match &mut self.counted {
+                Some(inodes) if key[0] == key::INODE => *inodes += 1,
+                Some(_) => self.divide()?,
+                None => {}
             }
-            self.rows.write_all(&key).and_then(|()| self.rows.write_all(kept)).context(FULL)?;
+            self.keep_row(&key, if Checker::needs_value(&key) { &value } else { &[] }, value.len())?;
         }
         Ok(count)
     }
 
+    /// Chooses the number of parts, and deals out the inodes.
+    fn divide(&mut self) -> anyhow::Result<()> {
+        self.parts = (self.counted.take().unwrap_or(0) * BYTES_PER_INODE).div_ceil(self.memory).max(1);
+        if self.parts == 1 {
+            return Ok(());
+        }
+        let divided = Buckets::new(&self.dir, 1 + self.parts as usize * LISTS)?;
+        std::mem::replace(&mut self.buckets, divided).each(index(Part::ALL, List::Rows), |record| {
+            let (key, kept, length) = parse_row(record).context(GARBLED)?;
+            self.keep_row(key, kept, length)
+        })
+    }
+
+    fn keep_row(&mut self, key: &[u8], kept: &[u8], length: usize) -> anyhow::Result<()> {
+        let lengths = [key.len(), length].map(|length| (length as u32).to_le_bytes());
+        let record = [lengths.as_flattened(), key, kept];
+        let [first, second] =
+            Checker::subjects(key, kept).map(|inode| Some(self.index_of(inode?, List::Rows)));
+        self.buckets.push(first.unwrap_or(COMMON), &record)?;
+        second.filter(|_| second != first).map_or(Ok(()), |index| self.buckets.push(index, &record))
+    }
+
+    fn index_of(&self, inode: InodeId, list: List) -> usize {
+        index(Part::containing(inode, self.parts), list)
+    }
+
+    /// After all rows.
     pub(crate) fn keep_object(&mut self, pg: PgId, object: &ListedObject) -> anyhow::Result<()> {
-        let mut record = [0; OBJECT_BYTES];
-        record[..8].copy_from_slice(&pg.to_u64().to_le_bytes());
-        record[8..16].copy_from_slice(&object.inode.0.to_le_bytes());
-        record[16..20].copy_from_slice(&object.chunk.to_le_bytes());
-        record[20..28].copy_from_slice(&object.size.to_le_bytes());
-        record[28..36].copy_from_slice(&object.allocated.to_le_bytes());
-        self.objects.write_all(&record).context(FULL)
+        self.buckets.push(self.index_of(object.inode, List::Objects), &[&postcard::to_stdvec(&(pg, object))?])
     }
 
-    /// Hands in every row that was kept.
-    pub(crate) fn each_row(&mut self, mut take: impl FnMut(&[u8], &[u8], usize)) -> anyhow::Result<()> {
-        let mut input = rewound(&mut self.rows)?;
-        let mut header = [0; ROW_HEADER_BYTES];
-        let mut row = Vec::new();
-        while read_whole(&mut input, &mut header)? {
-            let number =
-                |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-            let (key, kept, length) = (number(0) as usize, number(4) as usize, number(8) as usize);
-            row.resize(key + kept, 0);
-            input.read_exact(&mut row).context(READ)?;
-            take(&row[..key], &row[key..], length);
-        }
-        Ok(())
+    /// Keeps a share of a directory's totals. After all rows.
+    pub(crate) fn keep_share(&mut self, directory: InodeId, share: &[u8]) -> anyhow::Result<()> {
+        self.buckets.push(self.index_of(directory, List::Shares), &[&directory.0.to_le_bytes(), share])
     }
 
-    /// Hands in every object that was kept.
-    pub(crate) fn each_object(&mut self, mut take: impl FnMut(PgId, ListedObject)) -> anyhow::Result<()> {
-        let mut input = rewound(&mut self.objects)?;
-        let mut record = [0; OBJECT_BYTES];
-        while read_whole(&mut input, &mut record)? {
-            let long = |at: usize| {
-                let mut bytes = [0; 8];
-                bytes.copy_from_slice(&record[at..at + 8]);
-                u64::from_le_bytes(bytes)
-            };
-            let chunk = u32::from_le_bytes([record[16], record[17], record[18], record[19]]);
-            let object = ListedObject {
-                inode: protocol::InodeId(long(8)),
-                chunk,
-                size: long(20),
-                allocated: long(28),
-                truncate_seq: 0,
-            };
-            take(PgId::from_u64(long(0)), object);
-        }
-        Ok(())
+    /// Hands in the rows that a part needs: those of its inodes in the order of their keys, and then the common ones.
+    pub(crate) fn each_row(
+        &self,
+        part: Part,
+        mut take: impl FnMut(&[u8], &[u8], usize),
+    ) -> anyhow::Result<()> {
+        [index(part, List::Rows), COMMON].into_iter().try_for_each(|list| {
+            self.buckets.each(list, |record| {
+                parse_row(record).map(|(key, kept, length)| take(key, kept, length)).context(GARBLED)
+            })
+        })
     }
-}
 
-const FULL: &str = "cannot write to the scratch directory; --scratch names another one";
-const READ: &str = "cannot read what was written to the scratch directory";
+    pub(crate) fn each_object(
+        &self,
+        part: Part,
+        mut take: impl FnMut(PgId, ListedObject),
+    ) -> anyhow::Result<()> {
+        self.buckets.each(index(part, List::Objects), |record| {
+            postcard::from_bytes(record).map(|(pg, object)| take(pg, object)).context(GARBLED)
+        })
+    }
 
-fn rewound(file: &mut BufWriter<File>) -> anyhow::Result<BufReader<&File>> {
-    file.flush().context(FULL)?;
-    file.get_mut().seek(SeekFrom::Start(0)).context(READ)?;
-    Ok(BufReader::with_capacity(256 << 10, file.get_ref()))
-}
-
-/// `false` at the end.
-fn read_whole(input: &mut impl Read, buffer: &mut [u8]) -> anyhow::Result<bool> {
-    match input.read_exact(buffer) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
-        Err(error) => Err(error).context(READ),
+    pub(crate) fn each_share(&self, part: Part, mut take: impl FnMut(InodeId, &[u8])) -> anyhow::Result<()> {
+        self.buckets.each(index(part, List::Shares), |record| {
+            let fields = record.split_first_chunk();
+            fields
+                .map(|(directory, share)| take(InodeId(u64::from_le_bytes(*directory)), share))
+                .context(GARBLED)
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use protocol::{InodeId, PoolId};
+    use metadata_server::state::record::{Dentry, encode};
+    use protocol::{EntryName, FileKind, PoolId};
 
     #[test]
-    fn what_was_kept_comes_back_as_often_as_it_is_asked_for() {
-        let mut spool = Spool::new(&std::env::temp_dir()).expect("made");
-        let mut rows = Vec::new();
-        for (key, value) in [(&[1u8, 1][..], &b"inode"[..]), (&[5, 2], b"xattr"), (&[15, 3], b"group")] {
-            rows.extend((key.len() as u32).to_le_bytes());
-            rows.extend((value.len() as u32).to_le_bytes());
-            rows.extend(key);
-            rows.extend(value);
+    fn each_part_gets_only_what_it_needs() {
+        let entry = encode(&Dentry { inode: InodeId(5), kind: FileKind::File, cookie: 9 });
+        let (name, counters) =
+            (key::dentry(InodeId(1), &EntryName::new("f").expect("legal")), key::system("counters"));
+        let (inode, inline) = (|number| key::inode(InodeId(number)), key::inline(InodeId(5)));
+        let rows = (1..=6).map(|number| (inode(number), &b"inode"[..]));
+        let rows = rows.chain([
+            (name.clone(), &entry[..]),
+            (inline.clone(), b"contents"),
+            (counters.clone(), b"c"),
+            (vec![key::PG], b""),
+        ]);
+        let mut spool = Spool::new(&std::env::temp_dir(), 2 * BYTES_PER_INODE).expect("made");
+        for (key, value) in rows {
+            let lengths = [key.len(), value.len()].map(|length| (length as u32).to_le_bytes());
+            assert_eq!(
+                spool.keep_rows([lengths.as_flattened(), &key, value].concat().into()).expect("kept"),
+                1
+            );
         }
-        assert_eq!(spool.keep_rows(rows.into()).expect("kept"), 3);
         let pg = PgId { pool: PoolId(7), seed: 3 };
         let object = ListedObject { inode: InodeId(5), chunk: 6, size: 7, allocated: 8, truncate_seq: 0 };
         spool.keep_object(pg, &object).expect("kept");
-        for _ in 0..2 {
-            let mut seen = Vec::new();
+        spool.keep_share(InodeId(1), b"share").expect("kept");
+
+        let (mut keys, mut objects, mut shares) = (vec![Vec::new(); 3], Vec::new(), Vec::new());
+        for part in spool.parts() {
+            let take = |key: &[u8], kept: &[u8], length| {
+                assert_eq!(kept.len(), if key == inline { 0 } else { length }, "only contents are not kept");
+                keys[part.number as usize].push(key.to_vec());
+            };
+            spool.each_row(part, take).expect("read");
+            spool.each_object(part, |pg, object| objects.push((part.number, pg, object))).expect("read");
             spool
-                .each_row(|key, value, length| seen.push((key.to_vec(), value.to_vec(), length)))
+                .each_share(part, |directory, share| shares.push((part.number, directory, share.to_vec())))
                 .expect("read");
-            assert_eq!(
-                seen,
-                [(vec![1, 1], b"inode".to_vec(), 5), (vec![5, 2], vec![], 5)],
-                "contents are not kept"
-            );
-            let mut objects = Vec::new();
-            spool.each_object(|pg, object| objects.push((pg, object))).expect("read");
-            assert_eq!(objects, [(pg, object)]);
         }
+        assert_eq!(keys[0], [inode(3), inode(6), counters.clone()]);
+        assert_eq!(keys[1], [inode(1), inode(4), name.clone(), counters.clone()]);
+        assert_eq!(keys[2], [inode(2), inode(5), name, inline, counters]);
+        assert_eq!((objects, shares), (vec![(2, pg, object)], vec![(1, InodeId(1), b"share".to_vec())]));
     }
 }

@@ -26,9 +26,14 @@ impl Part {
     /// Every inode.
     pub const ALL: Part = Part { number: 0, of: 1 };
 
-    pub(super) fn has(self, inode: u64) -> bool {
+    /// The part that has an inode, among `of` parts.
+    pub fn containing(inode: InodeId, of: u64) -> Self {
         // Numbers are given out in rising order: neighbours go to different parts.
-        inode % self.of.max(1) == self.number
+        Self { number: inode.0 % of.max(1), of }
+    }
+
+    pub(super) fn has(self, inode: u64) -> bool {
+        Self::containing(InodeId(inode), self.of) == self
     }
 }
 
@@ -138,6 +143,19 @@ impl Checker {
             Some(&key::HISTORY) => key.get(1) == Some(&key::INODE),
             Some(&key::MAP) => key.get(1) == Some(&key::MAP_POOL),
             _ => false,
+        }
+    }
+
+    /// The inodes whose parts need a row; none if every part needs it.
+    pub fn subjects(row: &[u8], value: &[u8]) -> [Option<InodeId>; 2] {
+        let at = |offset| Some(InodeId(key::number_at(row, offset).unwrap_or_default()));
+        match row.first() {
+            Some(&(key::SESSION | key::ENDING | key::SYSTEM | key::MAP)) => [None, None],
+            Some(&key::HISTORY) => [at(2), None],
+            Some(&key::DENTRY) => {
+                [at(1), postcard::from_bytes::<Dentry>(value).ok().map(|entry| entry.inode)]
+            }
+            _ => [at(1), None],
         }
     }
 

@@ -1,11 +1,13 @@
 //! Compares the recursive totals and the quotas of one revision with its inodes and links.
 //!
-//! Files are taken a [`Part`] at a time. Every directory takes about 300 bytes throughout.
+//! Inodes are taken a [`Part`] at a time. Each part yields *shares*: amounts whose sum is zero for a directory with right totals.
+//! A caller that keeps the shares on disk needs no memory for the directories of other parts.
 
 use super::Part;
 use crate::state::key;
-use crate::state::record::Inode;
+use crate::state::record::{Inode, encode};
 use crate::tree::quota::{LINKS_MAX, Ledger, Phase, Quota, Usage};
+use bytes::Bytes;
 use protocol::InodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +16,6 @@ struct Directory {
     /// `None` for the root and for a directory without a name.
     parent: Option<u64>,
     totals: Usage,
-    /// What its rows say, less what is in it.
-    excess: Usage,
 }
 
 /// An inode that has a name and is no directory.
@@ -32,9 +32,15 @@ struct File {
 #[derive(Default)]
 pub struct TotalsChecker {
     ledger: Ledger,
+    /// Of the current part.
     files: BTreeMap<u64, File>,
     directories: BTreeMap<u64, Directory>,
+    /// What each directory's rows say, less what is in it.
+    excess: BTreeMap<u64, Usage>,
+    /// Kept only by [`Self::end_part`].
+    parents: BTreeMap<u64, u64>,
     pending: Vec<(u64, Usage)>,
+    /// What each quota has used, less its directory's totals.
     quotas: BTreeMap<u64, Usage>,
     wrong: BTreeSet<u64>,
 }
@@ -65,10 +71,9 @@ impl TotalsChecker {
                     self.wrong.insert(id);
                     return;
                 };
-                let directory = self.directories.entry(id).or_default();
-                directory.excess += usage;
+                *self.excess.entry(id).or_default() += usage;
                 match table {
-                    key::TOTALS => directory.totals = usage,
+                    key::TOTALS => self.directories.entry(id).or_default().totals = usage,
                     _ => self.pending.push((id, usage)),
                 }
             }
@@ -91,13 +96,49 @@ impl TotalsChecker {
         }
     }
 
-    /// All rows were handed in for one part.
+    /// All rows were handed in for one part. Its shares stay in memory.
     pub fn end_part(&mut self) {
+        self.parents
+            .extend(self.directories.iter().filter_map(|(id, directory)| Some((*id, directory.parent?))));
+        self.charge_part();
+    }
+
+    /// As [`Self::end_part`], but hands out the shares, for [`Self::add_share`]. There are none while the tree is being counted.
+    pub fn take_shares(&mut self) -> impl Iterator<Item = (InodeId, Bytes)> + use<> {
+        self.charge_part();
+        let is_complete = self.ledger.phase == Phase::Complete;
+        let shares = std::mem::take(&mut self.excess).into_iter().filter(move |_| is_complete);
+        shares.map(|(directory, share)| (InodeId(directory), encode(&share)))
+    }
+
+    /// Takes back a share, after all parts have ended.
+    pub fn add_share(&mut self, directory: InodeId, share: &[u8]) {
+        match postcard::from_bytes::<Usage>(share) {
+            Ok(share) => *self.excess.entry(directory.0).or_default() += share,
+            Err(_) => _ = self.wrong.insert(directory.0),
+        }
+    }
+
+    /// The directories that have got any share back have got all of theirs.
+    pub fn end_shares(&mut self) {
+        let unequal =
+            std::mem::take(&mut self.excess).into_iter().filter(|(_, excess)| *excess != Usage::ZERO);
+        self.wrong.extend(unequal.map(|(id, _)| id));
+    }
+
+    /// Charges the files and directories of the current part to their directories.
+    fn charge_part(&mut self) {
         for file in std::mem::take(&mut self.files).into_values() {
             let Some((_, directory)) = file.oldest else { continue };
-            self.directories.entry(directory).or_default().excess += -file.usage;
-            if directory != file.home {
+            *self.excess.entry(directory).or_default() += -file.usage;
+            if directory != file.home && self.ledger.phase == Phase::Complete {
                 self.wrong.insert(directory);
+            }
+        }
+        for (id, Directory { parent, totals }) in std::mem::take(&mut self.directories) {
+            self.quotas.entry(id).and_modify(|used| *used += -totals);
+            if let Some(parent) = parent {
+                *self.excess.entry(parent).or_default() += -(totals + Usage::DIRECTORY);
             }
         }
     }
@@ -105,31 +146,32 @@ impl TotalsChecker {
     /// The directories whose totals or quota are wrong by themselves, not through a subdirectory. `None` if the tree was being
     /// counted.
     pub fn finish(mut self) -> Option<Vec<InodeId>> {
+        let parents = Vec::from_iter(std::mem::take(&mut self.parents));
+        self.finish_with(&parents)
+    }
+
+    /// As [`Self::finish`], after [`Self::take_shares`]. `parents` has each named directory with its parent, and is sorted.
+    pub fn finish_with(mut self, parents: &[(u64, u64)]) -> Option<Vec<InodeId>> {
         if self.ledger.phase != Phase::Complete {
             return None;
         }
-        let below = self.directories.values().filter_map(|child| Some((child.parent?, child.totals)));
-        for (parent, totals) in below.collect::<Vec<_>>() {
-            self.directories.entry(parent).or_default().excess += -(totals + Usage::DIRECTORY);
-        }
-        let unequal = self.directories.iter().filter(|(_, directory)| directory.excess != Usage::ZERO);
-        self.wrong.extend(unequal.map(|(id, _)| *id));
+        self.end_shares();
         if self.wrong.is_empty() {
-            self.compare_quotas();
+            self.compare_quotas(parents);
         }
         Some(self.wrong.into_iter().map(InodeId).collect())
     }
 
-    fn compare_quotas(&mut self) {
-        let parent = |id: &u64| self.directories.get(id)?.parent;
+    fn compare_quotas(&mut self, parents: &[(u64, u64)]) {
+        let parent = |id: &u64| Some(parents[parents.binary_search_by_key(id, |(child, _)| *child).ok()?].1);
         for (start, usage) in &self.pending {
             // The bound ends a cycle of directories.
-            for id in std::iter::successors(Some(*start), parent).take(self.directories.len()) {
+            for id in std::iter::successors(Some(*start), parent).take(parents.len() + 1) {
                 self.quotas.entry(id).and_modify(|used| *used += -*usage);
             }
         }
-        let totals = |id: &u64| self.directories.get(id).map_or(Usage::ZERO, |directory| directory.totals);
-        self.wrong.extend(self.quotas.iter().filter(|(id, used)| **used != totals(id)).map(|(id, _)| *id));
+        self.wrong
+            .extend(self.quotas.iter().filter(|(_, excess)| **excess != Usage::ZERO).map(|(id, _)| *id));
         if self.quotas.len() != self.ledger.quotas as usize {
             self.wrong.insert(InodeId::ROOT.0);
         }

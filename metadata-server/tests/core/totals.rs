@@ -124,7 +124,35 @@ impl Volume {
             needed.for_each(|(row, value)| checker.row(Part { number, of: 2 }, row, value));
             checker.end_part();
         }
-        checker.finish()
+        let wrong = checker.finish();
+        assert_eq!(self.wrong_totals_by_shares(), wrong);
+        wrong
+    }
+
+    /// The same as the command finds it: each part sees only its rows, and the shares leave memory.
+    fn wrong_totals_by_shares(&self) -> Option<Vec<InodeId>> {
+        let (mut totals, mut shares, mut parents) = (TotalsChecker::default(), Vec::new(), Vec::new());
+        let (rows, parts) = (self.rows(), [0, 1, 2].map(|number| Part { number, of: 3 }));
+        for part in parts {
+            let mut checker = Checker::new(part);
+            for (row, value) in rows.iter().filter(|(row, _)| Checker::needs_row(row)) {
+                let subjects =
+                    Checker::subjects(row, value).map(|inode| Some(Part::containing(inode?, part.of)));
+                if subjects == [None, None] || subjects.contains(&Some(part)) {
+                    totals.row(part, row, value);
+                    checker.row(row, value, value.len());
+                }
+            }
+            shares.extend(totals.take_shares());
+            parents.extend(checker.finish().directories);
+        }
+        for part in parts {
+            let own = shares.iter().filter(|(directory, _)| Part::containing(*directory, part.of) == part);
+            own.for_each(|(directory, share)| totals.add_share(*directory, share));
+            totals.end_shares();
+        }
+        parents.sort_unstable();
+        totals.finish_with(&parents)
     }
 
     #[track_caller]
