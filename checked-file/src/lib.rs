@@ -17,6 +17,8 @@
 //!
 //! A file that begins as redb's own was written before there were checksums, and is read as it is.
 
+pub mod split;
+
 use protocol::crc32c::crc32c;
 use redb::StorageBackend;
 use std::collections::BTreeSet;
