@@ -98,6 +98,10 @@ pub const QUOTA_RECALLS: u16 = 26;
 pub const REFERRALS: u16 = 26;
 /// From this version on a connection carries [`Versioning::Synced`](crate::data_call::Versioning::Synced).
 pub const SYNCED_WRITES: u16 = 26;
+/// From this version on a cluster's metadata states and chunk indexes split large rows, so that they fill their pages.
+pub const SPLIT_ROWS: u16 = 26;
+/// From this version on a cluster indexes its trash by path.
+pub const TRASH_PATHS: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

@@ -280,7 +280,13 @@ impl Session {
             Ok(call::Reply::PrimaryLease(lease)) => {
                 self.catch_up(driver, rpc, lease.map_epoch).await?;
                 driver.extend_primary_lease(sent);
-                driver.cluster_version.set(lease.cluster_version);
+                let before = driver.cluster_version.replace(lease.cluster_version);
+                if before < version::SPLIT_ROWS
+                    && lease.cluster_version >= version::SPLIT_ROWS
+                    && let Err(error) = driver.store.split_records()
+                {
+                    tracing::warn!("the index keeps its records whole until the next start: {error}");
+                }
                 Ok(())
             }
             Ok(_) => Err("it answered something else than was asked".to_owned().into()),

@@ -19,7 +19,7 @@ use super::{
     extents::locked,
     index,
     recover::{self, Opened},
-    superblock::{SuperblockFile, format_for},
+    superblock::{FORMAT_SPLIT_RECORDS, SuperblockFile, format_for},
     types::{
         Digest, LostBlock, ObjectInfo, ObjectKey, Op, Pending, Piece, Placed, Progress, Space, StoreError,
         Submitted, Ticket, Transaction,
@@ -80,12 +80,22 @@ impl Store {
             owns_threads,
             threads: Mutex::default(),
         };
+        if locked(&store.superblock).current.format >= FORMAT_SPLIT_RECORDS {
+            store.core.index.split_records();
+        }
         if owns_threads {
             store.spawn("store-write", write_loop)?;
             store.spawn("store-sync", sync_loop)?;
             store.spawn("store-checkpoint", checkpoint_loop)?;
         }
         Ok(store)
+    }
+
+    /// Lets the index split large records from now on, after which older releases refuse the store. The first call waits for a sync.
+    pub(crate) fn split_records(&self) -> Result<(), StoreError> {
+        locked(&self.superblock).raise_format(FORMAT_SPLIT_RECORDS)?;
+        self.core.index.split_records();
+        Ok(())
     }
 
     /// Identity of the store, made when it was created.

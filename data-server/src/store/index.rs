@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use checked_file::CheckedFile;
+use checked_file::split::{Reader, SplitTable};
 use protocol::mutant;
 use redb::{
     Builder, Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition,
@@ -34,11 +35,14 @@ use super::{
 pub(super) const FILE_NAME: &str = "index";
 /// It exists once something in the index turned out not to be what had been written.
 pub(super) const DAMAGED_NAME: &str = "index-damaged";
-const OBJECTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("objects");
+/// The record of a full chunk is just over a page.
+const OBJECTS: SplitTable = SplitTable::new("objects", "object-pieces");
 const META: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("meta");
 const BITMAP: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("bitmap");
 const STORE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("store");
 const CHECKPOINT: &str = "checkpoint";
+/// Records that are encoded at a time.
+const RECORDS_AT_ONCE: usize = 256;
 /// Blocks per bitmap row.
 const ROW_BLOCKS: u64 = 32_768;
 
@@ -59,6 +63,7 @@ pub(super) struct Index {
     database: Database,
     file: IndexFile,
     is_damaged: Arc<AtomicBool>,
+    splits: AtomicBool,
 }
 
 impl Index {
@@ -75,7 +80,12 @@ impl Index {
         let mut builder = Builder::new();
         builder.set_cache_size(cache_bytes);
         let database = builder.create_with_backend(checked).map_err(|e| StoreError::index("open", e))?;
-        Ok(Self { database, file, is_damaged })
+        Ok(Self { database, file, is_damaged, splits: AtomicBool::new(false) })
+    }
+
+    /// Has later checkpoints split large records. The store's format must allow that.
+    pub(super) fn split_records(&self) {
+        self.splits.store(true, Ordering::Release);
     }
 
     /// Whether something that was read was not what had been written.
@@ -100,7 +110,7 @@ impl Index {
     /// The first commit of a new store.
     pub(super) fn initialize(&self, record: &CheckpointRecord) -> Result<(), StoreError> {
         let txn = self.begin()?;
-        open(&txn, OBJECTS)?;
+        OBJECTS.write(&txn, false).map_err(|e| StoreError::index("open a table", e))?;
         open(&txn, META)?;
         open_rows(&txn)?;
         put_record(&txn, record)?;
@@ -124,7 +134,7 @@ impl Index {
     pub(super) fn base(&self) -> Result<Arc<Base>, StoreError> {
         let fail = |e: redb::Error| StoreError::index("begin reading", e);
         let txn = self.database.begin_read().map_err(|e| fail(e.into()))?;
-        let objects = txn.open_table(OBJECTS).map_err(|e| fail(e.into()))?;
+        let objects = OBJECTS.read(&txn).map_err(|e| fail(e.into()))?;
         let meta = txn.open_table(META).map_err(|e| fail(e.into()))?;
         Ok(Arc::new(Base { objects, meta, last: Mutex::default() }))
     }
@@ -152,12 +162,20 @@ impl Index {
     pub(super) fn commit(&self, layer: &Layer, record: &CheckpointRecord) -> Result<Vec<Run>, StoreError> {
         let txn = self.begin()?;
         let mut freed = layer.freed.clone();
-        commit_objects(&txn, layer, &mut freed)?;
+        commit_objects(&txn, layer, self.splits.load(Ordering::Acquire), &mut freed)?;
         commit_meta(&txn, layer)?;
         commit_bitmap(&txn, &layer.allocated, &freed)?;
         put_record(&txn, record)?;
         txn.commit().map_err(|e| StoreError::index("commit a checkpoint", e))?;
         Ok(freed)
+    }
+
+    /// Bytes that each object's record takes of its pages.
+    #[cfg(test)]
+    pub(super) fn object_footprints(&self) -> Vec<u64> {
+        let base = self.base().unwrap();
+        let rows = base.objects.range((Bound::Unbounded, Bound::Unbounded)).unwrap();
+        rows.map(|row| row.unwrap().footprint().unwrap()).collect()
     }
 
     fn begin(&self) -> Result<WriteTransaction, StoreError> {
@@ -188,35 +206,43 @@ fn put_record(txn: &WriteTransaction, record: &CheckpointRecord) -> Result<(), S
     Ok(())
 }
 
-fn commit_objects(txn: &WriteTransaction, layer: &Layer, freed: &mut Vec<Run>) -> Result<(), StoreError> {
+fn commit_objects(
+    txn: &WriteTransaction,
+    layer: &Layer,
+    splits: bool,
+    freed: &mut Vec<Run>,
+) -> Result<(), StoreError> {
     let fail = |e: redb::StorageError| StoreError::index("write objects", e);
-    let mut table = open(txn, OBJECTS)?;
-    for key in &layer.moved {
-        table.remove(&key_bytes(*key)[..]).map_err(fail).map(drop)?;
-    }
+    let mut table = OBJECTS.write(txn, splits).map_err(|e| StoreError::index("open a table", e))?;
+    let mut moved: Vec<_> = layer.moved.iter().copied().map(key_bytes).collect();
+    moved.sort_unstable();
+    moved.dedup();
+    table.apply(moved.iter().map(|key| (&key[..], None)), |_, _| {}).map_err(fail)?;
     for (from, to) in &layer.objects.cleared {
         let (from, to) = (key_bytes(*from), key_bytes(*to));
         let mut problem = None;
-        let keep = |key: &[u8], value: &[u8]| {
-            let Some(key) = key_from(key) else { return false };
+        let free = |key: &[u8], value: &[u8]| {
+            let Some(key) = key_from(key) else { return };
             match Object::decode(key, value) {
                 Ok(object) => freed.extend(object.extents().iter().map(|e| e.run)),
                 Err(error) => problem = Some(error),
             }
-            false
         };
-        table.retain_in::<&[u8], _>(&from[..]..&to[..], keep).map_err(fail)?;
+        table.remove_range((&from, &to), free).map_err(fail)?;
         if let Some(error) = problem {
             // The record is gone with the object; only its blocks stay allocated.
             tracing::warn!("blocks of a deleted object cannot be reused until the store is rebuilt: {error}");
         }
     }
-    for (key, object) in &layer.objects.entries {
-        let key = key_bytes(*key);
-        match object {
-            Some(object) => table.insert(&key[..], &object.encode()[..]).map_err(fail).map(drop)?,
-            None => table.remove(&key[..]).map_err(fail).map(drop)?,
-        }
+    let mut records = layer
+        .objects
+        .entries
+        .iter()
+        .map(|(key, object)| (key_bytes(*key), object.as_ref().map(|o| o.encode())));
+    while let some @ [_, ..] = &Vec::from_iter(records.by_ref().take(RECORDS_AT_ONCE))[..] {
+        table
+            .apply(some.iter().map(|(key, record)| (&key[..], record.as_deref())), |_, _| {})
+            .map_err(fail)?;
     }
     Ok(())
 }
@@ -283,7 +309,7 @@ fn commit_bitmap(txn: &WriteTransaction, allocated: &[Run], freed: &[Run]) -> Re
 
 /// A frozen view of the index.
 pub(super) struct Base {
-    objects: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    objects: Reader,
     meta: ReadOnlyTable<&'static [u8], &'static [u8]>,
     /// One request looks at its object several times.
     last: Mutex<Option<(ObjectKey, Option<Arc<Object>>)>>,
@@ -302,7 +328,7 @@ impl Base {
         }
         let bytes =
             self.objects.get(&key_bytes(key)[..]).map_err(|e| StoreError::index("read an object", e))?;
-        let object = bytes.map(|bytes| Object::decode(key, bytes.value()).map(Arc::new)).transpose()?;
+        let object = bytes.map(|bytes| Object::decode(key, &bytes).map(Arc::new)).transpose()?;
         *locked(&self.last) = Some((key, object.clone()));
         Ok(object)
     }
@@ -321,13 +347,13 @@ impl Base {
         let fail = |e: redb::StorageError| StoreError::index("list objects", e);
         let (from, to) = (from.map(key_bytes), key_bytes(to));
         let from: Bound<&[u8]> = from.as_ref().map(|k| &k[..]);
-        let range = self.objects.range::<&[u8]>((from, Bound::Excluded(&to[..]))).map_err(fail)?;
+        let range = self.objects.range((from, Bound::Excluded(&to[..]))).map_err(fail)?;
         Ok(range.map(move |row| {
-            let (key, value) = row.map_err(fail)?;
-            let key = key_from(key.value()).ok_or_else(|| {
+            let row = row.map_err(fail)?;
+            let key = key_from(row.key()).ok_or_else(|| {
                 StoreError::Damaged("the index holds an impossible key: rebuild this server".into())
             })?;
-            Ok((key, Object::decode_info(key, value.value())?))
+            Ok((key, Object::decode_info(key, row.head())?))
         }))
     }
 

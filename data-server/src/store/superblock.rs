@@ -18,8 +18,9 @@ const FILE_NAME: &str = "superblock";
 const MAGIC: [u8; 8] = *b"zabstore";
 /// Version of everything the store writes; a newer one is refused. 2: there may be versions of chunks, which a program that
 /// knows only 1 would not heed. 3: holes may stand for bytes in stripes. A store keeps its version until it gets the first such
-/// object.
-pub(super) const FORMAT: u32 = 3;
+/// object. 4: the index may have split records; a store gets this one when its cluster's upgrade is finished.
+pub(super) const FORMAT: u32 = 4;
+pub(super) const FORMAT_SPLIT_RECORDS: u32 = 4;
 const FORMAT_FIRST: u32 = 1;
 /// Objects with inode numbers from here on are such versions, or list them.
 const VERSIONS_FROM: u64 = 1 << 63;

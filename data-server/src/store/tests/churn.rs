@@ -10,6 +10,49 @@ const SIZES: [usize; 4] = [900, 20_000, 150_000, 700_000];
 const OBJECTS: u64 = 200;
 
 #[test]
+fn the_records_of_full_chunks_fill_the_index_and_outlast_every_change() {
+    const CHUNKS: u32 = 24;
+    const CHUNK_BYTES: usize = 4 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let config =
+        StoreConfig { capacity_bytes: Some(160 << 20), extent_file_bytes: 32 << 20, ..small_config() };
+    let open = || {
+        Store::open_on(Arc::new(OsDisk::open(dir.path()).unwrap()), config.clone(), Threads::None).unwrap()
+    };
+    let (contents, store) = (pattern(CHUNK_BYTES, 1), open());
+    let fill = |store: &Store, chunks: std::ops::Range<u32>| {
+        for (chunk, at) in
+            chunks.flat_map(|chunk| (0..CHUNK_BYTES).step_by(1 << 20).map(move |at| (chunk, at)))
+        {
+            submit(store, vec![write(key(7, 1, chunk), at as u64, &contents[at..at + (1 << 20)], 1)])
+                .unwrap();
+            store.step_write();
+        }
+        store.checkpoint().unwrap();
+    };
+    fill(&store, 0..2);
+    let whole = store.core.index.object_footprints();
+    store.split_records().unwrap();
+    drop(store);
+    let store = open();
+    fill(&store, 1..CHUNKS);
+    let split = store.core.index.object_footprints();
+    assert!(
+        whole == [8_192; 2] && split[0] == 8_192 && split[1..].iter().all(|bytes| *bytes < 4_500),
+        "{split:?}"
+    );
+    drop(store);
+    let store = open();
+    for chunk in [0, 1, CHUNKS - 1] {
+        let at = CHUNK_BYTES - 100_000;
+        assert!(store.read(key(7, 1, chunk), at as u64, 100_000).unwrap().unwrap().data == contents[at..]);
+    }
+    submit(&store, vec![Op::DeleteRange { pg: 7, from: (1, 0), to: None }]).unwrap();
+    store.checkpoint().unwrap();
+    assert_eq!((store.space().used, store.core.index.object_footprints()), (0, Vec::new()));
+}
+
+#[test]
 fn a_data_set_that_is_overwritten_ten_times_takes_no_more_space_than_once() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { capacity_bytes: Some(56 << 20), ..small_config() };
