@@ -8,6 +8,10 @@ const fn chore(name: &'static str, step: Work) -> Job {
     Job { name, due: Due::EachRound, step }
 }
 
+const fn bulk(name: &'static str, step: Work) -> Job {
+    Job { name, due: Due::UntilDone, step }
+}
+
 const LANES: Due = Due::At(|_, tree, replica| tree.znodes.next_deadline(replica.is_congested()));
 
 /// In the order in which they run.
@@ -25,8 +29,10 @@ pub(super) const JOBS: &[Job] = &[
     chore("change log", Work::Tree(|_, cx| coordination::tend_change_log(cx))),
     chore("private names", Work::Tree(|all, cx| all.leftovers.tend(cx))),
     chore("totals", Work::Tree(|_, cx| quota::tend_totals(cx))),
-    chore("trash", Work::Tree(|_, cx| trash::tend_trash(cx))),
+    bulk("counting", Work::Tree(|_, cx| quota::count_totals(cx))),
+    bulk("trash", Work::Tree(|_, cx| trash::tend_trash(cx))),
     chore("snapshots", Work::Tree(|all, cx| all.snapshots.tend_snapshots(cx, &all.purger))),
+    bulk("reclaim", Work::Tree(|all, cx| all.snapshots.reclaim_deleted(cx))),
     chore("audit", Work::Tree(|all, cx| all.audit.audit(cx))),
     chore("growth", Work::Cluster(|all, cx| all.expansion.grow(cx))),
     chore("aftermath", Work::Cluster(|_, cx| history::tend_aftermath(cx))),

@@ -11,6 +11,8 @@ use crate::cluster;
 use crate::replica::AnyReplica;
 use crate::state::Disk;
 use crate::tree::{self, leases};
+use std::collections::VecDeque;
+use zab::Zxid;
 
 /// The pause between two rounds of chores, in milliseconds.
 const ROUND_MS: u64 = 100;
@@ -27,6 +29,9 @@ pub(super) struct Job {
 pub(super) enum Due {
     /// The job is a *chore*: it takes one step in each round.
     EachRound,
+    /// The job is a chore that works off a backlog: if a step proposes anything, the next follows as soon as that is applied.
+    /// So a step must not propose unless it makes progress.
+    UntilDone,
     /// The job names its next deadline, if it has one.
     At(fn(&cluster::Features, &tree::Features, &AnyReplica<'_>) -> Option<u64>),
 }
@@ -42,6 +47,7 @@ pub(super) enum Work {
 enum Slot {
     HeldRequests,
     Chores,
+    Unfinished,
     Job(Job),
 }
 
@@ -52,12 +58,15 @@ pub(super) struct Scheduler {
     chores: Vec<Job>,
     /// How far the round of chores has come.
     next_chore: usize,
+    /// The chores that are [due until done](Due::UntilDone), each with its last proposal, oldest first.
+    unfinished: VecDeque<(Zxid, Job)>,
 }
 
 impl Default for Scheduler {
     fn default() -> Self {
-        let slots = vec![Slot::HeldRequests, Slot::Chores];
-        let mut scheduler = Self { slots, first: 0, chores: Vec::new(), next_chore: 0 };
+        let slots = vec![Slot::HeldRequests, Slot::Chores, Slot::Unfinished];
+        let mut scheduler =
+            Self { slots, first: 0, chores: Vec::new(), next_chore: 0, unfinished: VecDeque::new() };
         JOBS.iter().for_each(|job| scheduler.add(*job));
         scheduler
     }
@@ -66,7 +75,7 @@ impl Default for Scheduler {
 impl Scheduler {
     pub(super) fn add(&mut self, job: Job) {
         match job.due {
-            Due::EachRound => self.chores.push(job),
+            Due::EachRound | Due::UntilDone => self.chores.push(job),
             Due::At(_) => self.slots.push(Slot::Job(job)),
         }
     }
@@ -118,7 +127,13 @@ impl<D: Disk, T> Core<D, T> {
     fn deadline_of(&self, slot: Slot) -> Option<u64> {
         match slot {
             Slot::HeldRequests => self.has_backlog().then_some(0),
-            Slot::Chores | Slot::Job(Job { due: Due::EachRound, .. }) => Some(self.replica.chores_at),
+            Slot::Chores | Slot::Job(Job { due: Due::EachRound | Due::UntilDone, .. }) => {
+                Some(self.replica.chores_at)
+            }
+            Slot::Unfinished => {
+                let (proposed, _) = self.scheduler.unfinished.front()?;
+                (*proposed <= self.replica.applied_zxid() && self.replica.outdated.is_none()).then_some(0)
+            }
             Slot::Job(Job { due: Due::At(deadline), .. }) => {
                 deadline(&self.cluster.features, &self.tree.features, &self.replica)
             }
@@ -176,6 +191,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 self.core.replica.chores_at = self.now.ms + ROUND_MS
             }
             Slot::Chores => self.do_chores(),
+            Slot::Unfinished => {
+                let next = self.core.scheduler.unfinished.pop_front();
+                next.into_iter().for_each(|(_, job)| self.run_job(job));
+            }
             Slot::Job(job) => self.run_job(job),
         }
     }
@@ -195,12 +214,18 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.core.scheduler.restart_chores();
     }
 
-    fn run_job(&mut self, Job { name, step, .. }: Job) {
+    fn run_job(&mut self, job @ Job { name, due, step }: Job) {
         assert!(!self.core.is_turn_over(), "the job '{name}' has no budget");
         assert!(!self.core.tree.slices.is_paused(), "the job '{name}' would overtake a paused preparation");
+        let before = self.core.replica.last_proposed;
         match step {
             Work::Cluster(step) => self.in_cluster(step),
             Work::Tree(step) => self.in_tree(step),
+        }
+        let (proposed, unfinished) = (self.core.replica.last_proposed, &mut self.core.scheduler.unfinished);
+        if matches!(due, Due::UntilDone) && proposed != before {
+            unfinished.retain(|(_, other)| other.name != name);
+            unfinished.push_back((proposed, job));
         }
     }
 }

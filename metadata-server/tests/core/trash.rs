@@ -112,7 +112,10 @@ fn an_entry_lasts_as_long_as_was_set_when_it_was_made() {
     assert!(volume.rig.exists(closed));
     volume.rig.pass(1_100, &[volume.admin]);
     assert!(!volume.rig.exists(closed) && volume.rig.exists(open));
-    assert_eq!([key::TRASH, key::TRASHED, key::TRASH_DUE].map(|table| volume.rig.rows(table)), [0; 3]);
+    assert_eq!(
+        [key::TRASH, key::TRASHED, key::TRASH_DUE, key::TRASH_PATH].map(|table| volume.rig.rows(table)),
+        [0; 4]
+    );
     volume.assert_clean();
 }
 
@@ -270,6 +273,96 @@ impl Volume {
             other => panic!("a status was answered by {other:?}"),
         }
     }
+}
+
+impl Volume {
+    /// All pages of a path: the ids of its entries, those that do not decode, and the rows that the leader has read.
+    fn search(&mut self, path: &str) -> (Vec<u64>, Vec<u64>, u64) {
+        let (mut ids, mut damaged, before, mut next) =
+            (Vec::new(), Vec::new(), self.rig.core.work(), Some(0));
+        while let Some(after) = next {
+            let Ok(trash::Reply::Surveyed(page)) =
+                self.trash((self.admin, 0), Action::Survey { path: path.into(), after })
+            else {
+                panic!("no page after {after}");
+            };
+            ids.extend(page.entries.iter().map(|(entry, _)| entry.id));
+            damaged.extend(page.damaged);
+            next = page.next;
+        }
+        (ids, damaged, self.rig.core.work() - before)
+    }
+
+    /// Removes a new file. Returns its path and the id of its entry.
+    fn discard(&mut self, (parent, path): (InodeId, &str), text: &str) -> (String, u64) {
+        self.file(parent, text, 0);
+        self.run(WriteOp::Unlink { parent, name: name(text) }).expect("a removal");
+        let rows = self.rig.core.machine().committed().scan(&[key::TRASH], &[key::TRASH + 1], usize::MAX);
+        let id = rows.expect("memory").last().and_then(|(row, _)| key::number_at(row, 1));
+        (format!("{path}/{text}"), id.expect("an entry"))
+    }
+}
+
+#[test]
+fn a_path_is_found_without_reading_the_rest_of_the_trash() {
+    let mut volume = Volume::with_trash("1d");
+    let long = format!("/{}", "n".repeat(220));
+    let [home, beside, scratch, deep] =
+        ["/home", "/home2", "/scratch", &long].map(|path| (volume.mkdir(ROOT, &path[1..]), path));
+    let mut removed = Vec::new();
+    for number in 0..2_600 {
+        let directory = [home, beside, deep].get(number % 500).copied().unwrap_or(scratch);
+        removed.push(volume.discard(directory, &format!("f{}", number % 1_000)));
+    }
+    let wanted = |path: &str| {
+        let is_within = |found: &str| found == path || found.starts_with(&format!("{path}/"));
+        Vec::from_iter(removed.iter().filter(|(found, _)| is_within(found)).map(|(_, id)| *id))
+    };
+    let without_index =
+        |row: &[u8], value| (row[0] != key::TRASH_PATH && row != key::system("trash_paths")).then_some(value);
+    let upgraded = volume.copy(without_index);
+    for volume in [&mut volume, &mut { upgraded }] {
+        volume.rig.pass(2_000, &[volume.admin]);
+        for path in [
+            "/home",
+            "/home/f0",
+            "/home/f5",
+            "/scratch",
+            "/scratch/f7",
+            "/none",
+            &long,
+            &format!("{long}/f2"),
+        ] {
+            let (ids, _, work) = volume.search(path);
+            assert_eq!(ids, wanted(path), "{path}");
+            assert!(work < 100 + 4 * ids.len() as u64, "{work} rows for {} entries of {path}", ids.len());
+        }
+    }
+
+    let broken = wanted("/scratch")[0];
+    let mut volume = volume.copy(|row, value| match key::number_at(row, 1) {
+        Some(id) if (row[0], id) == (key::TRASH, broken) => Some(Bytes::from_static(&[0xff])),
+        _ => without_index(row, value),
+    });
+    volume.rig.pass(2_000, &[volume.admin]);
+    let (ids, damaged, _) = volume.search("/home");
+    assert_eq!((ids, damaged), (wanted("/home"), vec![broken]), "its path was never known");
+}
+
+#[test]
+fn a_backlog_of_expired_entries_is_worked_off_without_waiting_for_the_clock() {
+    let mut volume = Volume::with_trash("1s");
+    for number in 0..3_000 {
+        volume.file(ROOT, &number.to_string(), 0);
+        volume.run(unlink(&number.to_string())).expect("a removal");
+    }
+    volume.rig.ms += 2_000;
+    while volume.rig.core.next_deadline().is_some_and(|at| at <= volume.rig.ms) {
+        let now = volume.rig.now();
+        volume.rig.core.handle_tick(&mut volume.rig.quorum, now);
+        volume.rig.settle();
+    }
+    assert_eq!(volume.rig.rows(key::TRASH), 0);
 }
 
 #[test]

@@ -67,6 +67,7 @@
 //! | 44 | the trash | id | `Trashed` |
 //! | 45 | inodes that the trash keeps | inode | number of entries |
 //! | 46 | when entries of the trash expire | seconds, id | – |
+//! | 47 | the trash by path | segment, path, 0, id | – |
 //! | 50 | snapshots | id | `Record` |
 //! | 51 | pending and ready snapshots of a directory | directory | ids |
 //! | 52 | their names | directory, name | id |
@@ -238,6 +239,8 @@ tables! {
     TRASHED = 0x45,
     /// seconds, id
     TRASH_DUE = 0x46,
+    /// segment, path, 0, id
+    TRASH_PATH = 0x47,
     /// id → Record
     SNAPSHOT = 0x50,
     /// directory → ids

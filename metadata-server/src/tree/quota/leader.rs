@@ -162,7 +162,7 @@ fn list_quotas(cx: &mut Context<'_>, client: ClientId, after: InodeId) -> Flow {
     answer(Reply::Quotas(reports, next))
 }
 
-/// Takes a step of counting the tree, and one of moving pending rows, if they are due. What fails is tried at the next tick.
+/// Takes a step of moving pending rows, if that is due. What fails is tried at the next tick.
 pub(crate) fn tend_totals(cx: &mut Context<'_>) {
     if !cx.replica.machine.is_formed() {
         return;
@@ -176,6 +176,15 @@ pub(crate) fn tend_totals(cx: &mut Context<'_>) {
     if phase != Phase::Clearing && pending == PENDING_MAX {
         let _ = cx.propose(propagate);
     }
+}
+
+/// Takes a step of counting the tree, unless that is done.
+pub(crate) fn count_totals(cx: &mut Context<'_>) {
+    if !cx.replica.machine.is_formed() {
+        return;
+    }
+    let ledger = Ledger::load(&cx.replica.machine.proposed());
+    let Ok(Ledger { phase, .. }) = cx.replica.stored(ledger) else { return };
     if phase != Phase::Complete && cx.propose(count_tree) == Ok(true) {
         tracing::info!("the tree is counted: directories have their totals");
     }

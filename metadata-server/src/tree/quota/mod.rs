@@ -24,7 +24,7 @@ mod prep;
 pub(super) mod read;
 mod tree;
 
-pub(crate) use leader::{first_quotas, serve, tend_totals};
+pub(crate) use leader::{count_totals, first_quotas, serve, tend_totals};
 pub(crate) use pending::fold;
 pub(crate) use prep::allowance::{
     allow_lease, allowances_of, draw_allowances, is_buffered, renew_allowances,

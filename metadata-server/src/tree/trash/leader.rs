@@ -1,7 +1,7 @@
 //! The leader serves the calls about the trash, and removes what has expired.
 
 use super::prep::{count_trash, expire_trash, purge_trash, restore_from_trash, shrink_trash};
-use super::{Ledger, Page, Viewer, due, list};
+use super::{Ledger, Page, Viewer, due, list, paths};
 use crate::cluster::interface::{cluster_version, trash_limit};
 use crate::replica::{AnyReplica, ClientId, Next};
 use crate::state::history::Reprieve;
@@ -182,16 +182,18 @@ pub(crate) fn tend_trash(cx: &mut Context<'_>) {
             !due(state, machine.time(cx.now.wall).seconds, 1)?.is_empty() && Reprieve::load(state)?.is_none();
 
         let size = Ledger::load(state)?.size();
-        let is_uncounted = size.is_none()
-            && cluster_version(state)? >= REMOVALS
-            && !state.scan(&[key::TRASH], &[key::TRASH + 1], 1)?.is_empty();
+        let is_uncounted = size.is_none() && cluster_version(state)? >= REMOVALS;
+        let is_unindexed = paths::is_behind(state)?;
+        let has_entries =
+            (is_uncounted || is_unindexed) && !state.scan(&[key::TRASH], &[key::TRASH + 1], 1)?.is_empty();
         let exceeded = trash_limit(state)?.filter(|limit| size.is_some_and(|size| size.bytes > *limit));
-        Ok((is_due, is_uncounted, exceeded))
+        Ok((is_due, is_uncounted && has_entries, is_unindexed && has_entries, exceeded))
     };
     let found = look(&machine.proposed());
     let _ = match cx.replica.stored(found) {
         Ok((true, ..)) => cx.propose(expire_trash),
-        Ok((_, true, _)) => cx.propose(count_trash),
+        Ok((_, true, ..)) => cx.propose(count_trash),
+        Ok((_, _, true, _)) => cx.propose(paths::catch_up),
         Ok((.., Some(limit))) => cx.propose(|prep| shrink_trash(prep, limit)),
         _ => return,
     };

@@ -2,9 +2,10 @@
 //!
 //! An entry stands for one removed name. It keeps the inode as a pin does, with contents and extended attributes.
 //!
-//! `prep` has the changes, and `leader` serves the requests.
+//! `prep` has the changes, `paths` the index, and `leader` serves the requests.
 
 mod leader;
+mod paths;
 mod prep;
 
 pub(crate) use leader::{serve, tend_trash, trash_size};
@@ -154,9 +155,9 @@ pub(crate) struct Page {
 }
 
 fn list(state: &dyn View, user: &Viewer, path: &[u8], after: u64) -> Result<Page, StoreError> {
-    let rows = state.scan(&key::trash(after.saturating_add(1)), &[key::TRASH + 1], PAGE_ROWS_MAX)?;
-    let (mut page, mut bytes) = (Page::default(), 0);
-    for (index, (row, value)) in rows.iter().enumerate() {
+    let paths::Candidates { rows, next } = paths::candidates(state, path, after)?;
+    let (mut page, mut bytes) = (Page { next, ..Page::default() }, 0);
+    for (row, value) in &rows {
         match decode(value) {
             None => page.damaged.extend(key::number_at(row, 1)),
             Some((trashed, _)) if !is_within(&trashed.entry.path, path) => {}
@@ -169,7 +170,7 @@ fn list(state: &dyn View, user: &Viewer, path: &[u8], after: u64) -> Result<Page
             }
             Some(_) => {}
         }
-        if bytes > PAGE_BYTES_MAX || index + 1 == PAGE_ROWS_MAX {
+        if bytes > PAGE_BYTES_MAX {
             page.next = key::number_at(row, 1);
             break;
         }

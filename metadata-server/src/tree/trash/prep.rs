@@ -1,6 +1,6 @@
 //! Moving removed names into the trash, and out of it.
 
-use super::{Details, Kept, Ledger, Trashed, Viewer, decode, due, may_create};
+use super::{Details, Kept, Ledger, Trashed, Viewer, decode, due, may_create, paths};
 use crate::cluster::interface::{cluster_version, trash_seconds};
 use crate::state::{Dentry, Found, Inode, Result, View, encode, find, key, row};
 use crate::tree::Prep;
@@ -44,6 +44,7 @@ pub(crate) fn keep_in_trash(
         prep.draft.put(key::trashed(id), encode(&Kept { entries: entries + 1, last: entry.id }));
     }
     prep.draft.put(key::trash_due(entry.expires, entry.id), bytes::Bytes::new());
+    paths::add(prep, entry.id, &entry.path)?;
     let (number, trashed) = (entry.id, Trashed { entry, permissions, directories });
     if cluster_version(&prep.draft)? < REMOVALS {
         prep.draft.put(key::trash(number), encode(&trashed));
@@ -208,17 +209,20 @@ pub(super) fn expire_trash(prep: &mut Prep<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Removes the oldest entries while the trash has more than `limit` bytes, as many as fit into one transaction.
+/// Removes the oldest entries while the trash has more than `limit` bytes, as many as fit into one transaction. EIO if
+/// all of those are damaged.
 pub(super) fn shrink_trash(prep: &mut Prep<'_>, limit: u64) -> Result<()> {
+    let mut result = Err(Errno::EIO.into());
     for (_, value) in prep.draft.scan(&[key::TRASH], &[key::TRASH + 1], EXPIRED_MAX)? {
         if prep.is_release_full() || Ledger::load(&prep.draft)?.bytes <= limit.into() {
             break;
         }
         if let Some((trashed, details)) = decode(&value) {
             expire_entry(prep, &trashed.entry, details)?;
+            result = Ok(());
         }
     }
-    Ok(())
+    result
 }
 
 fn expire_entry(prep: &mut Prep<'_>, entry: &Entry, details: Details) -> Result<()> {
@@ -236,6 +240,7 @@ fn expire_entry(prep: &mut Prep<'_>, entry: &Entry, details: Details) -> Result<
 fn drop_from_trash(prep: &mut Prep<'_>, entry: &Entry, details: Details) -> Result<()> {
     prep.draft.delete(key::trash(entry.id));
     prep.draft.delete(key::trash_due(entry.expires, entry.id));
+    paths::remove(prep, entry.id, &entry.path)?;
     change_trash_ledger(prep, entry.id, |ledger| {
         ledger.entries = ledger.entries.saturating_sub(1);
         ledger.bytes = ledger.bytes.saturating_sub(details.bytes.into());

@@ -154,7 +154,12 @@ impl Snapshots {
         _ = cx.replica.stored(refreshed);
         _ = self.advance_barriers(cx);
         _ = self.tend_schedules(cx, purger, ledger);
-        if ledger.deleting > 0 {
+    }
+
+    /// Takes steps of giving back the space of deleted snapshots, if there are any.
+    pub(crate) fn reclaim_deleted(&mut self, cx: &mut Context<'_>) {
+        let ledger = Ledger::load(&cx.replica.machine.committed());
+        if cx.replica.stored(ledger).is_ok_and(|ledger| ledger.deleting > 0) {
             _ = self.reclaim(cx);
         }
     }
