@@ -10,15 +10,18 @@ use fs_client::rescue::Saved;
 use fs_client::{mount, status_text};
 use protocol::identity::Identity;
 use protocol::meta::ClusterStatus;
+use protocol::monitor::StateSize;
 use protocol::transport::Endpoint;
-use protocol::units;
 use protocol::version::Versions;
+use protocol::{MetadataServerId, units};
 use serde::Serialize;
 use std::process::ExitCode;
 use std::time::Duration;
 
 /// How long the leader has to name the versions, once it has given the status.
 const VERSIONS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long each metadata server has to tell the size of its state. One that has just died is waited for.
+const SIZES_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Show servers, roles, revision, placement groups and space
 #[derive(Debug, Args)]
@@ -45,6 +48,35 @@ struct Json<'a> {
     stale: bool,
     /// Unknown without a leader, or with one that is too old.
     versions: Option<&'a Versions>,
+    /// Of the metadata servers that have told.
+    state_sizes: &'a [ServerState],
+}
+
+#[derive(Serialize)]
+struct ServerState {
+    server: MetadataServerId,
+    #[serde(flatten)]
+    size: StateSize,
+}
+
+impl std::fmt::Display for ServerState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { server, size } = self;
+        let used =
+            size.used_bytes.map(|used| format!(", {} in use", status_text::bytes(used))).unwrap_or_default();
+        let [bytes, room] = [size.bytes, size.room_bytes].map(status_text::bytes);
+        write!(f, "the state on metadata server {server} takes {bytes}{used}, and has room for {room} more")
+    }
+}
+
+async fn ask_state_sizes(endpoint: &Endpoint, status: &ClusterStatus) -> Vec<ServerState> {
+    let monitor = &Monitor::new(endpoint.clone(), Vec::new());
+    let asked = status.metadata.iter().filter(|server| server.role != "unreachable").map(async |server| {
+        let size =
+            tokio::time::timeout(SIZES_TIMEOUT, monitor.state_size(server.address)).await.ok()?.ok()??;
+        Some(ServerState { server: server.id, size })
+    });
+    futures_util::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
 async fn ask_versions(endpoint: &Endpoint, status: &ClusterStatus) -> Option<Versions> {
@@ -74,15 +106,19 @@ impl StatusCommand {
                 }
                 _ => None,
             };
+            let sizes = match &asked {
+                Ok(status) if !self.check => ask_state_sizes(&endpoint, status).await,
+                _ => Vec::new(),
+            };
             let hosts = match &asked {
                 Ok(status) if !self.json => crate::admin::hosts(&endpoint, status).await,
                 _ => Default::default(),
             };
             endpoint.close("the answer is there");
-            Ok((asked.map_err(|why| anyhow!(why))?, findings, versions, hosts))
+            Ok((asked.map_err(|why| anyhow!(why))?, findings, versions, sizes, hosts))
         });
         let log = |notes: &[String]| notes.iter().for_each(|note| tracing::warn!("{note}"));
-        let (mut status, findings, versions, hosts) = asked.inspect_err(|_| log(&notes))?;
+        let (mut status, findings, versions, sizes, hosts) = asked.inspect_err(|_| log(&notes))?;
         status.warnings.extend(findings.problems);
         let notes = [notes, findings.notes].concat();
         if self.check {
@@ -98,10 +134,19 @@ impl StatusCommand {
             let stale = status.leader != Some(status.answered_by);
             println!(
                 "{}",
-                serde_json::to_string_pretty(&Json { status: &status, stale, versions: versions.as_ref() })?
+                serde_json::to_string_pretty(&Json {
+                    status: &status,
+                    stale,
+                    versions: versions.as_ref(),
+                    state_sizes: &sizes
+                })?
             );
         } else {
             print!("{verdict}\n{}", status_text::render_with_hosts(&status, &hosts));
+            if !sizes.is_empty() {
+                println!();
+                sizes.iter().for_each(|size| println!("{size}"));
+            }
             versions.iter().for_each(|versions| print!("\n{}", upgrade_command::render(versions)));
         }
         Ok(ExitCode::SUCCESS)

@@ -168,7 +168,7 @@ groups:
         annotations:
           summary: "{{ $value }} certificates expire soon, and have not been renewed."
           description: >-
-            'zabfs status' names them. Start the servers or a mount on their machines, or run 'zabfs machine remove'.
+            'zabfs status' names them, and says how to renew each.
 
       - alert: ZabfsMountDisconnected
         expr: zabfs_mount_connected == 0

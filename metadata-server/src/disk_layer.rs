@@ -1,17 +1,24 @@
-//! The disk layer of the state: one redb file, written by checkpoints only.
+//! The disk layer of the state: one redb file, whose rows only checkpoints change.
 //!
-//! One table `state`: key bytes → value bytes. A checkpoint is one durable redb transaction that contains the
-//! progress record, so the file always ends at exactly one transaction. A snapshot is the rows of an immutable
+//! One [split table](checked_file::split) `state`: key bytes → value bytes. A checkpoint is one durable redb transaction that
+//! contains the progress record, so the file always ends at exactly one transaction. A snapshot is the rows of an immutable
 //! read transaction in key order.
 //!
 //! A file that turns out to be damaged is renamed to `state-ID.damaged`. That it is missing tells the next start to get another.
 
+mod files;
+pub(crate) mod maintenance;
+#[cfg(test)]
+mod maintenance_tests;
 mod partial;
-mod runs;
+mod usage;
+mod writer;
 
 pub(crate) use partial::PartialState;
+pub(crate) use usage::StateSpace;
+pub(crate) use writer::COMPACTION;
 
-use crate::paced_file::{self, PacedFile};
+use crate::paced_file;
 use crate::quorum::{CheckpointJob, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource, StateError};
 use crate::replica::budget::{TURN_MICROSECONDS, TURN_ROWS_DEFAULT};
 use crate::state::key::{self, Key};
@@ -19,21 +26,23 @@ use crate::state::layers::{Disk, StoreError, Writes};
 use crate::state::record::{Progress, encode};
 use crate::state::rows::Changes;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use checked_file::CheckedFile;
-use redb::{
-    Database, ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition,
-};
+use checked_file::split::{Reader, SplitTable};
+use files::{Files, OsFiles};
+use redb::{Database, ReadableDatabase};
 use std::io;
+use std::ops::Bound;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use usage::Usage;
+use writer::Writer;
 use zab::Zxid;
 
-const STATE: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("state");
+const STATE: SplitTable = SplitTable::new("state", "pieces");
 
-/// Bytes of pages that redb keeps in memory.
-const CACHE_BYTES: usize = 8 << 20;
+/// The first format of the state whose file may have split values. Older releases refuse it.
+const SPLIT_FORMAT: u32 = 13;
 
 /// How the name of a damaged file ends.
 pub(crate) const DAMAGED: &str = "damaged";
@@ -41,14 +50,13 @@ pub(crate) const DAMAGED: &str = "damaged";
 /// Chunks of a snapshot stream are closed when they reach this many bytes.
 const CHUNK_BYTES: usize = 256 << 10;
 
-fn open_database(path: &Path, is_damaged: Arc<AtomicBool>) -> Result<Database, redb::Error> {
-    let file = CheckedFile::open(PacedFile::open(path)?, is_damaged)?;
-    let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(file)?;
-    let mut write = database.begin_write()?;
-    write.set_quick_repair(true);
-    write.open_table(STATE)?;
-    write.commit()?;
-    Ok(database)
+/// Whether the file of a state of this format may have split values.
+pub(crate) fn splits_values(format: u32) -> bool {
+    format >= SPLIT_FORMAT
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn failed(error: impl std::fmt::Display) -> StoreError {
@@ -104,35 +112,111 @@ pub(crate) fn free_bytes(directory: &Path) -> Option<u64> {
     rustix::fs::statvfs(directory).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
+/// One open database.
+struct Opened {
+    database: Database,
+    is_damaged: Arc<AtomicBool>,
+    /// Each view has a clone.
+    readers: Arc<()>,
+}
+
+impl Opened {
+    fn new(files: &dyn Files, path: &Path) -> Result<Self, redb::Error> {
+        let is_damaged = Arc::new(AtomicBool::new(false));
+        let database = files.open(path, is_damaged.clone())?;
+        let mut write = database.begin_write()?;
+        write.set_quick_repair(true);
+        STATE.write(&write, false)?;
+        write.commit()?;
+        Ok(Self { database, is_damaged, readers: Arc::default() })
+    }
+
+    fn view(&self) -> Result<DiskLayer, StoreError> {
+        let read = self.database.begin_read().map_err(failed)?;
+        Ok(DiskLayer { table: STATE.read(&read).map_err(failed)?, _reader: self.readers.clone() })
+    }
+
+    fn has_readers(&self) -> bool {
+        Arc::strong_count(&self.readers) > 1
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Acquire)
+    }
+}
+
+/// What the clones of a [`StateFile`] share. Only `writer` is held while the disk works.
+struct Shared {
+    files: Arc<dyn Files>,
+    path: PathBuf,
+    current: Mutex<Arc<Opened>>,
+    writer: Mutex<Writer>,
+    /// The writer's, as of its last step.
+    usage: Mutex<Option<Usage>>,
+}
+
+impl Shared {
+    fn current(&self) -> Arc<Opened> {
+        lock(&self.current).clone()
+    }
+
+    /// Returns the database that was current.
+    fn switch_to(&self, copy: Opened) -> Arc<Opened> {
+        std::mem::replace(&mut lock(&self.current), Arc::new(copy))
+    }
+
+    fn write<T>(&self, step: impl FnOnce(&mut Writer, &Self) -> T) -> T {
+        let mut writer = lock(&self.writer);
+        let result = step(&mut writer, self);
+        lock(&self.usage).clone_from(&writer.usage);
+        result
+    }
+}
+
 /// The file.
 #[derive(Clone)]
-pub struct StateFile {
-    database: Arc<Database>,
-    path: Arc<Path>,
-    is_damaged: Arc<AtomicBool>,
-}
+pub struct StateFile(Arc<Shared>);
 
 impl StateFile {
     /// Opens or makes the file.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
-        let is_damaged = Arc::new(AtomicBool::new(false));
-        let database = Arc::new(open_database(path, is_damaged.clone())?);
-        Ok(Self { database, path: path.into(), is_damaged })
+        Self::open_in(Arc::new(OsFiles), path)
+    }
+
+    fn open_in(files: Arc<dyn Files>, path: &Path) -> Result<Self, OpenError> {
+        let file = Opened::new(&*files, path)?;
+        let writer = Writer::open(&file)?;
+        let (usage, current) = (Mutex::new(writer.usage.clone()), Mutex::new(Arc::new(file)));
+        Ok(Self(Arc::new(Shared { files, path: path.into(), current, writer: Mutex::new(writer), usage })))
     }
 
     /// Where it is.
     pub fn path(&self) -> &Path {
-        &self.path
+        &self.0.path
     }
 
     /// Whether something that was read was not what had been written.
     pub fn is_damaged(&self) -> bool {
-        self.is_damaged.load(Ordering::Acquire)
+        lock(&self.0.current).is_damaged()
     }
 
     /// An earlier process found that.
     pub(crate) fn note_damage(&self) {
-        self.is_damaged.store(true, Ordering::Release);
+        lock(&self.0.current).is_damaged.store(true, Ordering::Release);
+    }
+
+    /// Whether new values are split.
+    pub(crate) fn splits(&self) -> bool {
+        lock(&self.0.usage).is_some()
+    }
+
+    /// Measures the file and its disk, which may take as long as the disk does.
+    pub(crate) fn space(&self, reserve: u64) -> Option<StateSpace> {
+        let (file, free) = (self.path().metadata().ok(), free_bytes(self.path().parent()?)?);
+        let (length, allocated) = file.map_or((0, 0), |file| (file.len(), file.blocks() * 512));
+        let (rows, spare) =
+            lock(&self.0.usage).as_ref().map_or((None, 0), |usage| (usage.total(), usage.spare));
+        Some(StateSpace { length, allocated, rows, spare, free, reserve })
     }
 
     /// Reads some of the rows from `from` on, to see that they are whole. Returns where to go on; `None` at the end.
@@ -144,8 +228,7 @@ impl StateFile {
 
     /// The state as of the last checkpoint.
     pub fn view(&self) -> Result<DiskLayer, StoreError> {
-        let read = self.database.begin_read().map_err(failed)?;
-        Ok(DiskLayer { table: read.open_table(STATE).map_err(failed)? })
+        self.0.current().view()
     }
 
     /// The job that writes one frozen layer, which ends at `zxid`.
@@ -169,26 +252,32 @@ impl StateFile {
 /// The state as of one checkpoint. As long as it lives, the file reuses no page that a later checkpoint has replaced: whoever
 /// kept one for ever would have the file grow for ever.
 pub struct DiskLayer {
-    table: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    table: Reader,
+    _reader: Arc<()>,
 }
 
 impl DiskLayer {
     pub(crate) fn rows(&self) -> Result<u64, StoreError> {
-        self.table.len().map_err(failed)
+        self.table.count().map_err(failed)
     }
+}
+
+/// A value without spare capacity, which no cache would count.
+fn exact(value: Vec<u8>) -> Bytes {
+    value.into_boxed_slice().into()
 }
 
 impl Disk for DiskLayer {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let found = self.table.get(key).map_err(failed)?;
-        Ok(found.map(|value| Bytes::copy_from_slice(value.value())))
+        Ok(self.table.get(key).map_err(failed)?.map(exact))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<(Key, Bytes)>, StoreError> {
         let mut rows = Vec::new();
-        for row in self.table.range(from..to).map_err(failed)?.take(limit) {
-            let (key, value) = row.map_err(failed)?;
-            rows.push((key.value().to_vec(), Bytes::copy_from_slice(value.value())));
+        for row in self.table.range((Bound::Included(from), Bound::Excluded(to))).map_err(failed)?.take(limit)
+        {
+            let row = row.map_err(failed)?;
+            rows.push((row.key().to_vec(), exact(row.value().map_err(failed)?.into_owned())));
         }
         Ok(rows)
     }
@@ -207,11 +296,7 @@ pub struct Checkpoint {
 
 impl CheckpointJob for Checkpoint {
     fn run(self: Box<Self>) -> Result<Zxid, StateError> {
-        let mut write = self.file.database.begin_write()?;
-        // Otherwise a server that was killed reads the whole file before it starts.
-        write.set_quick_repair(true);
-        runs::write(&mut write.open_table(STATE)?, &self.changes)?;
-        write.commit()?;
+        self.file.0.write(|writer, shared| writer.checkpoint(shared, &self.changes))?;
         Ok(self.zxid)
     }
 }
@@ -230,9 +315,9 @@ impl SnapshotSource for RowSource {
 
     fn next_chunk(&mut self) -> Result<Option<Bytes>, StateError> {
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES + 4096);
-        for row in self.layer.table.range(self.next.as_slice()..)? {
-            let (key, value) = row?;
-            let (key, value) = (key.value(), value.value());
+        for row in self.layer.table.range((Bound::Included(&self.next), Bound::Unbounded))? {
+            let row = row?;
+            let (key, value) = (row.key(), row.value()?);
             let row_bytes = 8 + key.len() + value.len();
             if row_bytes > SNAPSHOT_CHUNK_BYTES_MAX {
                 return Err(format!("the row under key {key:02x?} has {row_bytes} bytes").into());
@@ -243,7 +328,7 @@ impl SnapshotSource for RowSource {
             chunk.put_u32_le(u32::try_from(key.len())?);
             chunk.put_u32_le(u32::try_from(value.len())?);
             chunk.extend_from_slice(key);
-            chunk.extend_from_slice(value);
+            chunk.extend_from_slice(&value);
             self.next = key.to_vec();
             self.next.push(0);
         }
@@ -271,55 +356,59 @@ pub fn next_row(rows: &mut Bytes) -> Result<Option<(Bytes, Bytes)>, &'static str
 
 /// Builds a new file from rows.
 pub struct RowSink {
-    database: Database,
+    file: Opened,
+    splits: bool,
 }
 
 impl RowSink {
     /// Begins a file at `path`.
     pub fn create(path: &Path) -> Result<Self, StateError> {
-        Ok(Self { database: open_database(path, Arc::default())? })
+        Ok(Self { file: Opened::new(&OsFiles, path)?, splits: false })
+    }
+
+    /// Begins a file for the rows of a state of this format.
+    pub(crate) fn for_format(path: &Path, format: u32) -> Result<Self, StateError> {
+        Ok(Self { splits: splits_values(format), ..Self::create(path)? })
+    }
+
+    fn insert(&self, write: redb::WriteTransaction, rows: &Writes) -> Result<(), StateError> {
+        let rows = rows.iter().map(|(key, value)| (&key[..], value.as_deref()));
+        STATE.write(&write, self.splits)?.apply(rows, |_, _| {})?;
+        Ok(write.commit()?)
     }
 }
 
 impl SnapshotSink for RowSink {
     fn write(&mut self, mut chunk: Bytes) -> Result<(), StateError> {
-        let mut write = self.database.begin_write()?;
+        let mut rows = Writes::new();
+        while let Some((key, value)) = next_row(&mut chunk)? {
+            rows.insert(key.to_vec(), Some(value));
+        }
+        let mut write = self.file.database.begin_write()?;
         // The last transaction, in `finish`, makes all of them durable.
         write.set_durability(redb::Durability::None)?;
-        {
-            let mut table = write.open_table(STATE)?;
-            while let Some((key, value)) = next_row(&mut chunk)? {
-                table.insert(&key[..], &value[..])?;
-            }
-        }
-        write.commit()?;
-        Ok(())
+        self.insert(write, &rows)
     }
 
     fn finish(self: Box<Self>, zxid: Zxid) -> Result<(), StateError> {
-        let mut write = self.database.begin_write()?;
-        write.set_quick_repair(true);
-        {
-            let mut table = write.open_table(STATE)?;
-            let progress_key = key::system("progress");
-            let found = table.get(progress_key.as_slice())?.map(|v| v.value().to_vec());
-            let progress: Progress = match found {
-                Some(bytes) => postcard::from_bytes(&bytes)?,
-                None => Progress::default(),
-            };
-            let ends = Zxid { epoch: progress.zab_epoch, counter: progress.counter };
-            if ends != zxid {
-                return Err(format!("the snapshot ends at {ends} and was announced as {zxid}").into());
-            }
-            table.insert(progress_key.as_slice(), &encode(&progress)[..])?;
+        let progress_key = key::system("progress");
+        let progress: Progress = match self.file.view()?.get(&progress_key)? {
+            Some(bytes) => postcard::from_bytes(&bytes)?,
+            None => Progress::default(),
+        };
+        let ends = Zxid { epoch: progress.zab_epoch, counter: progress.counter };
+        if ends != zxid {
+            return Err(format!("the snapshot ends at {ends} and was announced as {zxid}").into());
         }
-        write.commit()?;
-        Ok(())
+        let mut write = self.file.database.begin_write()?;
+        write.set_quick_repair(true);
+        self.insert(write, &Writes::from([(progress_key, Some(encode(&progress)))]))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::files::CACHE_BYTES;
     use super::*;
     use std::os::unix::fs::FileExt;
 

@@ -28,6 +28,7 @@ mod damage;
 pub mod disk_layer;
 pub mod fsck;
 mod gateway;
+mod lifetimes;
 mod metrics;
 pub mod node;
 mod paced_file;

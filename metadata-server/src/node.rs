@@ -4,7 +4,7 @@ use crate::backup::{BackupView, Backups};
 use crate::core::{
     Action, Broadcast, ClientId, Core, DataCalls, Now, Output, TrimFailed, call_label, request_label,
 };
-use crate::disk_layer::{DiskLayer, RowSink, StateFile};
+use crate::disk_layer::{DiskLayer, RowSink, StateFile, StateSpace};
 use crate::gateway::{Gateway, Route};
 use crate::metrics::{self, Counters};
 use crate::quorum::{
@@ -123,6 +123,8 @@ pub struct Node {
     counters: Counters,
     /// Free bytes on its disk, once they are known.
     disk_free: Option<u64>,
+    /// Likewise the size of its state.
+    space: Option<StateSpace>,
     started: Instant,
     /// When the call into the core began that is under way.
     turn_began: Cell<Option<Instant>>,
@@ -161,6 +163,7 @@ impl Node {
             gateway: None,
             counters: Counters::default(),
             disk_free: None,
+            space: None,
             started: Instant::now(),
             turn_began: Cell::new(None),
             longest_turn: LongestTurn::default(),
@@ -225,6 +228,36 @@ impl Node {
         self.core.handle_disk(free);
     }
 
+    /// The state's file and its disk were measured.
+    pub(crate) fn note_space(&mut self, space: StateSpace) {
+        (self.disk_free, self.space) = (Some(space.free), Some(space));
+        self.core.handle_disk(space.usable());
+        self.core.handle_state_size(space.size());
+    }
+
+    /// Lets go of the pages or the file that maintenance has replaced. A checkpoint that is under way does that at its end.
+    pub(crate) fn renew_view(&mut self) {
+        if self.frozen.is_none() {
+            match self.file.view() {
+                Ok(view) => drop(self.core.checkpointed(view)),
+                Err(error) => self.fail(error.to_string()),
+            }
+        }
+    }
+
+    /// The connections that other servers have opened.
+    pub(crate) fn server_connections(&self) -> impl Iterator<Item = &Connection> {
+        self.links
+            .values()
+            .map(|link| &link.connection)
+            .filter(|connection| connection.peer().role.is_server())
+    }
+
+    /// See [`Core::handle_lifetimes`].
+    pub(crate) fn note_lifetimes(&mut self, lifetimes: crate::replica::Lifetimes) {
+        self.core.handle_lifetimes(lifetimes);
+    }
+
     /// This server's metrics, and the cluster's if it leads.
     pub(crate) fn metrics(&mut self) -> Metrics {
         let (quorum, now) = (self.quorum.status(), self.now());
@@ -252,6 +285,9 @@ impl Node {
         if let Some(free) = self.disk_free {
             all.gauge("zabfs_metadata_disk_free_bytes", "Free space in the file system of its directory.")
                 .set(free);
+        }
+        if let Some(space) = self.space {
+            metrics::add_state(&mut all, space.size());
         }
         if let Some(gateway) = &self.gateway {
             metrics::add_zookeeper(&mut all, &gateway.server.figures());
@@ -585,6 +621,11 @@ impl StateMachine for NodeMachine {
         Some(Box::new(node.file.checkpoint_rows(changes, zxid)))
     }
 
+    fn checkpoint_overhead(&self) -> u64 {
+        let node = self.0.borrow();
+        node.space.filter(|_| !node.backups.is_waiting()).map_or(0, StateSpace::checkpoint_overhead)
+    }
+
     fn is_damaged(&self) -> bool {
         self.0.borrow().file.is_damaged()
     }
@@ -620,7 +661,7 @@ impl StateMachine for NodeMachine {
         let file = StateFile::open(path)?;
         node.core.install(file.view()?)?;
         node.quorum.set_election_timeout(node.core.machine().election_timeout());
-        node.file = file;
+        (node.file, node.frozen) = (file, None);
         node.with_gateway(|gateway, _, now| gateway.server.handle_snapshot(now));
         let applied = node.core.applied_zxid();
         if applied != zxid {

@@ -11,6 +11,7 @@
 //! | the setup check | nothing: it logs mistakes in addresses and failure domains |
 //! | `access` | the endpoint: revoked certificates; the core: joins |
 //! | the scrub | nothing: it reads the whole state now and then |
+//! | the maintenance | the state's file, but none of its rows |
 //! | the core's clock | the core: expiry, placement, purging |
 //! | the ZooKeeper ports, one per connection, the link to the leader | the gateway; the core: forwarded requests |
 //! | [`trims`](crate::trims) | asks data servers; tells the core how it went |
@@ -18,7 +19,8 @@
 use crate::config::MetadataServerConfig;
 use crate::core::{Core, CoreConfig, DataCalls, Output};
 use crate::damage::{self, Damage};
-use crate::disk_layer::{DiskLayer, OpenError, StateFile, allocated_bytes, free_bytes, set_aside};
+use crate::disk_layer::maintenance::Maintenance;
+use crate::disk_layer::{DiskLayer, OpenError, StateFile, StateSpace, set_aside};
 use crate::gateway::{self, Ports};
 use crate::node::{Node, NodeMachine};
 use crate::quorum::storage::{random_bytes, stored_membership};
@@ -191,11 +193,14 @@ async fn start_and_serve(
     let first_scrub = SCRUB_EVERY / 3 * (1 + quorum.rank() % 3);
     // Before the first connection is served.
     access::refresh(&node, &endpoint);
+    let maintenance = Maintenance::default();
     let tasks = [
+        spawn_local(maintenance.clone().run(node.clone(), quorum.clone(), reserve)),
         spawn_local(access::run(node.clone(), endpoint.clone())),
         spawn_local(accept(node.clone(), quorum.clone(), endpoint.clone())),
         spawn_local(keep_time(node.clone())),
         spawn_local(check_setup(node.clone())),
+        spawn_local(crate::lifetimes::watch(node.clone(), endpoint.clone())),
         spawn_local(offer_metrics(node.clone())),
         spawn_local(watch_disk(node.clone(), quorum.clone(), reserve)),
         spawn_local(scrub(node.clone(), quorum.clone(), first_scrub)),
@@ -230,6 +235,9 @@ async fn start_and_serve(
     // Peers that are told at once need not wait for a timeout.
     let _ = tokio::time::timeout(SHUTDOWN_WAIT, endpoint.wait_idle()).await;
     let file = node.borrow().file().clone();
+    // A damaged file is renamed, or opened again by this process.
+    let step_wait = if file.is_damaged() { Duration::MAX } else { SHUTDOWN_WAIT };
+    let _ = tokio::time::timeout(step_wait, maintenance.idle()).await;
     let why = match result {
         Err(ServerError::StateDamaged(why)) => why,
         Err(ServerError::Storage(why)) if file.is_damaged() && quorum.log_is_complete() => why,
@@ -323,7 +331,7 @@ impl MetadataServer {
         let (quorum, driver) = Quorum::new(settings, storage, core.applied_zxid(), endpoint.clone())
             .map_err(|e| storage_error(&e))?;
         // Before the first purge.
-        measure(file.path(), config.space_reserve).into_iter().for_each(|space| quorum.note_space(space));
+        file.space(config.space_reserve).into_iter().for_each(|space| note_space(&quorum, space));
         let (trim, trims) = mpsc::channel(trims::WAITING_MAX);
         let node = Node::new(core, file, quorum.clone(), trim);
         Ok(Self { quorum, endpoint, driver, node: Rc::new(RefCell::new(node)), trims })
@@ -430,18 +438,18 @@ async fn check_setup(node: Rc<RefCell<Node>>) {
     }
 }
 
-fn measure(state: &Path, reserve: u64) -> Option<Space> {
-    Some(Space { state: allocated_bytes(state), free: free_bytes(state.parent()?)?, reserve })
+fn note_space(quorum: &Quorum, space: StateSpace) {
+    quorum.note_space(Space { state: space.allocated, free: space.free, reserve: space.reserve });
 }
 
 /// Tells the core and the quorum how much is free on the disk.
 async fn watch_disk(node: Rc<RefCell<Node>>, quorum: Quorum, reserve: u64) {
     loop {
-        let state = node.borrow().file().path().to_owned();
+        let file = node.borrow().file().clone();
         // A disk that hangs keeps nobody else waiting.
-        if let Ok(Some(space)) = spawn_blocking(move || measure(&state, reserve)).await {
-            node.borrow_mut().disk(space.free);
-            quorum.note_space(space);
+        if let Ok(Some(space)) = spawn_blocking(move || file.space(reserve)).await {
+            node.borrow_mut().note_space(space);
+            note_space(&quorum, space);
         }
         tokio::time::sleep(DISK_LOOK_EVERY).await;
     }

@@ -72,6 +72,9 @@ pub enum Request {
     /// The sessions that have said so lately. Since [`CACHED_WRITERS`](crate::version::CACHED_WRITERS) →
     /// [`Reply::WriteThroughSuggestions`]
     WriteThroughSuggestions,
+    /// The size of the state on any metadata server, leader or not. Since [`SPLIT_ROWS`](crate::version::SPLIT_ROWS) →
+    /// [`Reply::StateSize`]
+    StateSize,
 }
 
 /// A successful answer.
@@ -89,6 +92,20 @@ pub enum Reply {
     Snapshots(Snapshots),
     Cold(crate::cold::Reply),
     WriteThroughSuggestions(Vec<SessionId>),
+    /// `None` before the server has measured it.
+    StateSize(Option<StateSize>),
+}
+
+/// The space of one metadata server's state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StateSize {
+    /// What its file takes on the disk.
+    pub bytes: u64,
+    /// What its rows take of that; `None` while they are not counted.
+    pub used_bytes: Option<u64>,
+    /// By how much the rows can grow, in the file and on the disk, before the server's reserve is reached.
+    pub room_bytes: u64,
 }
 
 /// The snapshots of a cluster.

@@ -7,7 +7,7 @@ use super::status::ask_cluster;
 use futures_util::future::LocalBoxFuture;
 use protocol::call::{self, Call, Response};
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
-use protocol::monitor::{Activity, Overview, Query, Reply, Request};
+use protocol::monitor::{Activity, Overview, Query, Reply, Request, StateSize};
 use protocol::transport::Endpoint;
 use protocol::version::{self, Versions};
 use protocol::{SessionId, Timestamp, cold};
@@ -168,6 +168,19 @@ impl Monitor {
         let sent = Instant::now();
         match ask(&link, &call::Request::Monitor(Request::Clock).into()).await? {
             Ok(call::Reply::Monitor(Reply::Clock(time))) => Ok((time, sent.elapsed())),
+            Ok(_) => Err(WRONG_KIND.to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// The size of the state on the metadata server at `address`; `None` if that is too old to tell, or has just started.
+    pub async fn state_size(&self, address: SocketAddr) -> Result<Option<StateSize>, String> {
+        let link = self.open(address).await?;
+        if link.version() < version::SPLIT_ROWS {
+            return Ok(None);
+        }
+        match ask(&link, &call::Request::Monitor(Request::StateSize).into()).await? {
+            Ok(call::Reply::Monitor(Reply::StateSize(size))) => Ok(size),
             Ok(_) => Err(WRONG_KIND.to_owned()),
             Err(error) => Err(error.to_string()),
         }

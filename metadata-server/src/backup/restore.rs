@@ -259,7 +259,7 @@ fn build(
     let mut reader = BackupReader::open(file)?;
     let head = reader.head().clone();
     let (zxid, progress) = succession.first_progress(&head, now);
-    let mut sink = RowSink::create(path).map_err(|e| failed(&e))?;
+    let mut sink = RowSink::for_format(path, head.state_format).map_err(|e| failed(&e))?;
     while let Some(block) = reader.next_block()? {
         sink.write(block).map_err(|e| failed(&e))?;
     }

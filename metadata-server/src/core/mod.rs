@@ -485,6 +485,16 @@ impl<D: Disk, T> Core<D, T> {
         }
     }
 
+    /// The driver has measured the state's file.
+    pub(crate) fn handle_state_size(&mut self, size: protocol::monitor::StateSize) {
+        self.replica.state_size = Some(size);
+    }
+
+    /// When the certificates end that this server has seen, and that nobody renews.
+    pub(crate) fn handle_lifetimes(&mut self, lifetimes: crate::replica::Lifetimes) {
+        self.replica.lifetimes = lifetimes;
+    }
+
     /// The server cannot go on.
     pub fn fail(&mut self, why: String) {
         self.replica.fail(why);

@@ -106,3 +106,15 @@ pub(crate) fn add_zookeeper(metrics: &mut Metrics, figures: &protocol::znode::fo
         &figures.requests,
     );
 }
+
+/// The size of this server's state, and its room.
+pub(crate) fn add_state(all: &mut Metrics, size: protocol::monitor::StateSize) {
+    all.gauge("zabfs_metadata_state_bytes", "Space that the state's file takes on the disk.").set(size.bytes);
+    all.gauge("zabfs_metadata_state_used_bytes", "Space of that which its rows take.")
+        .set(size.used_bytes.unwrap_or(size.bytes));
+    all.gauge(
+        "zabfs_metadata_state_room_bytes",
+        "By how much the rows can grow before the reserve is reached.",
+    )
+    .set(size.room_bytes);
+}

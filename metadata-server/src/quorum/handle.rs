@@ -290,6 +290,14 @@ impl Quorum {
         peer.record().membership.voters.range(..peer.id()).count() as u32
     }
 
+    /// This server's place among all members, observers included, and their number.
+    pub(crate) fn place_among_members(&self) -> (u64, u64) {
+        let peer = self.inner.peer.borrow();
+        let membership = &peer.record().membership;
+        let members = || membership.voters.keys().chain(&membership.observers);
+        (members().filter(|id| **id < peer.id()).count() as u64, members().count() as u64)
+    }
+
     /// Whoever can shall be elected instead of this server, if there is an election within the next moments.
     pub fn yield_leadership(&self) {
         let now = self.now();

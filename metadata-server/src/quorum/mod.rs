@@ -51,4 +51,4 @@ pub(crate) use storage::can_lose_state;
 pub use storage::{Storage, StorageOptions};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -60,6 +60,12 @@ pub trait StateMachine {
     /// the current file; `None` if nothing changed since the last checkpoint. At most one job exists at a time.
     fn checkpoint(&mut self) -> Option<Box<dyn CheckpointJob>>;
 
+    /// Bytes that a checkpoint writes even if one row has changed; 0 while somebody waits for one. The more, the rarer they are.
+    #[doc(hidden)]
+    fn checkpoint_overhead(&self) -> u64 {
+        0
+    }
+
     /// The last job succeeded: what it froze may leave memory. The log up to `zxid` may be purged from now on.
     fn checkpointed(&mut self, zxid: Zxid);
 

@@ -6,6 +6,7 @@
 //! DIR/mark, log-*             the log; `spare` and `used-*` become its next segments
 //! DIR/state-ID.redb           the state; the record's snapshot says which ID is current, 0 if it has none
 //! DIR/transfer.redb           the part of a leader's state that has arrived
+//! DIR/compaction.redb         a smaller copy of the state that is being made
 //! DIR/state-ID.damaged        a state that was found damaged, until there is a whole one
 //! ```
 
@@ -24,7 +25,7 @@ use super::log_store::{LogOptions, LogRecovery, LogStore, OpenedLog, is_spare};
 use super::slots::SlotFile;
 use super::state_machine::SnapshotSource;
 use super::stream::DiskStream;
-use crate::disk_layer::{DAMAGED, StateFile};
+use crate::disk_layer::{COMPACTION, DAMAGED, StateFile};
 
 const RECORD: &str = "record";
 /// In a directory while a backup is restored into it.
@@ -310,7 +311,7 @@ pub(crate) fn is_in_use(path: &Path) -> std::io::Result<bool> {
 
 /// Whether a file of this name is part of what a metadata server keeps.
 pub(crate) fn is_own(name: &str) -> bool {
-    let others = ["mark", "record.new", "mark.new", super::transfer::PARTIAL];
+    let others = ["mark", "record.new", "mark.new", super::transfer::PARTIAL, COMPACTION];
     name == RECORD
         || name.starts_with("log-")
         || is_spare(name)

@@ -38,6 +38,8 @@ pub(super) struct Offer {
     pub(super) rows: u64,
     /// What it takes on the sender's disk.
     pub(super) bytes: u64,
+    /// Whether its format allows split values.
+    pub(super) splits: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -210,7 +212,7 @@ impl Sink {
         reserve: u64,
     ) -> Result<Sink, SnapshotError> {
         check_room(&path, reserve.saturating_add(offer.bytes.saturating_sub(allocated_bytes(&path))))?;
-        Ok(Sink { state: PartialState::open(&path)?, path, target, rows: offer.rows, reserve })
+        Ok(Sink { state: PartialState::open(&path, offer.splits)?, path, target, rows: offer.rows, reserve })
     }
 }
 

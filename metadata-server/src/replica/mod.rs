@@ -16,6 +16,7 @@ pub(crate) mod budget;
 pub(crate) mod clocks;
 mod connections;
 mod flow;
+mod lifetimes;
 mod log;
 mod notes;
 pub(crate) mod outbox;
@@ -29,6 +30,7 @@ pub(crate) use flow::{
     Flow, Half, Handover, Next, Pace, Part, Step, Then, Wait, confirm, done, may_read, parts, settle,
     settle_result,
 };
+pub(crate) use lifetimes::{Lifetimes, SERVER_WARNING_S};
 pub(crate) use notes::{Kind, Notes, event};
 pub(crate) use outbox::{Calls, Message, Requests, TrimFailed, refined};
 pub(crate) use room::REFUSED;
@@ -116,6 +118,8 @@ pub(crate) struct Replica<D: ?Sized> {
     pub(crate) last_proposed: Zxid,
     pub(crate) precedence: Precedence,
     pub(crate) room: Room,
+    pub(crate) state_size: Option<protocol::monitor::StateSize>,
+    pub(crate) lifetimes: Lifetimes,
     pub(crate) notes: Notes,
     /// When the next round of chores is due.
     pub(crate) chores_at: u64,
@@ -168,6 +172,8 @@ impl<D: Disk> Replica<D> {
             last_proposed: Zxid::ZERO,
             precedence: Precedence::default(),
             room: Room::default(),
+            state_size: None,
+            lifetimes: Lifetimes::default(),
             notes: Notes::default(),
             chores_at: 0,
             read_failure: Cell::new(None),

@@ -302,6 +302,7 @@ impl Rights {
             monitor::Request::Overview(_)
             | monitor::Request::StaleSessions
             | monitor::Request::WriteThroughSuggestions
+            | monitor::Request::StateSize
             | monitor::Request::ZooKeeper
             | monitor::Request::Snapshots => row(Clients, Reads, Cluster),
             monitor::Request::Cold(cold::Request::Status) => row(Anyone, Reads, Unrestricted),

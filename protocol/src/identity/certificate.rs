@@ -75,6 +75,13 @@ pub(super) fn public_key(der: &[u8]) -> Result<Vec<u8>, IdentityError> {
     Ok(parse(der)?.public_key().raw.to_vec())
 }
 
+/// When a certificate (DER) that was issued offline ends, in seconds since 1970. `None` if the cluster renews it, or if it does not
+/// parse.
+pub fn offline_end(der: &[u8]) -> Option<i64> {
+    claim_of(der).ok().filter(|(_, terms)| !terms.is_renewable)?;
+    expiry(der).ok()
+}
+
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

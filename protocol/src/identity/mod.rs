@@ -21,6 +21,7 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use authority::{Authority, Issued};
+pub use certificate::offline_end;
 pub(crate) use certificate::{PROVIDER, expiry, from_hex, random_bytes, scope_of, sha256, to_hex};
 pub use enrollment::{PendingKey, check_public_key};
 pub use store::Identity;

@@ -88,6 +88,11 @@ impl Identity {
         (self.current().expires - seconds(now)).div_euclid(86_400)
     }
 
+    /// When the authority's certificate ends, in seconds since 1970.
+    pub fn authority_end(&self) -> Option<i64> {
+        expiry(&certificate_from_pem(self.authority_pem.as_bytes(), "the authority's certificate").ok()?).ok()
+    }
+
     /// From when the certificate is to be renewed; `None` if it was issued offline.
     pub fn renewal_time(&self) -> Option<SystemTime> {
         let at = self.current().renew_at?;

@@ -4,6 +4,7 @@
 //! reads the sizes, seed and cache mode from the environment, and [`supervisor`] isolates a test and cleans up after it.
 
 mod accidents;
+mod aging;
 mod allocation;
 mod appends;
 mod backup;
@@ -177,6 +178,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         kubernetes::TESTS,
         illness::TESTS,
         catching_up::TESTS,
+        aging::TESTS,
         maintenance::TESTS,
         upgrade::TESTS,
         upgrade::release_tests(),

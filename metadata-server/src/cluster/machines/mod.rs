@@ -66,7 +66,8 @@ pub(crate) fn fleet_figures(replica: &AnyReplica<'_>, now: i64) -> (Option<i64>,
     (
         rows::backups(&state).ok().and_then(|backups| backups.last),
         is_backup_late(&state, now).unwrap_or(false),
-        rows::expiring(&state, now).map_or(0, |expiring| expiring.len()),
+        rows::expiring(&state, now).map_or(0, |expiring| expiring.len())
+            + replica.lifetimes.count_ending(now),
     )
 }
 
@@ -193,5 +194,5 @@ pub(super) fn fleet_warnings(cx: &Context<'_>) -> Vec<String> {
     let late = is_backup_late(&state, now).unwrap_or(false).then(|| {
         "the scheduled backup of the metadata is late: 'journalctl -u zabfs' on a metadata server says why".to_owned()
     });
-    expiring.chain(late).collect()
+    expiring.chain(cx.replica.lifetimes.warnings(now)).chain(late).collect()
 }

@@ -44,7 +44,9 @@ fn record_dates(txn: &mut dyn Transaction, holder: &Holder, dates: Dates) -> Res
         txn.delete(expiry_key(old.expires, &holder.name));
     }
     // A machine renews when two thirds are left.
-    let warns_from = dates.expires - WARNING_S.min(holder.lifetime_s.cast_signed() / 3);
+    let warning =
+        if holder.role.is_some_and(Role::is_server) { crate::replica::SERVER_WARNING_S } else { WARNING_S };
+    let warns_from = dates.expires - warning.min(holder.lifetime_s.cast_signed() / 3);
     txn.put(expiry_key(dates.expires, &holder.name), encode(&warns_from));
     txn.put(dates_key(&holder.name), encode(&dates));
     if let (Some(Role::Metadata), Some(machine)) = (holder.role, &holder.machine) {

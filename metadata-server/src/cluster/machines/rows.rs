@@ -117,7 +117,9 @@ pub(super) fn expiry_page(state: &dyn View, after: Option<&str>) -> Result<Vec<(
 /// Of the certificates that expire next, those that should have been renewed by `now`; with their ends.
 pub(super) fn expiring(state: &dyn View, now: i64) -> Result<Vec<(String, i64)>> {
     let mut found = Vec::new();
-    for (row, _) in state.scan(&expiry_key(now, ""), &expiry_key(now + WARNING_S, ""), PAGE_MAX)? {
+    for (row, _) in
+        state.scan(&expiry_key(now, ""), &expiry_key(now + crate::replica::SERVER_WARNING_S, ""), PAGE_MAX)?
+    {
         let (expires, name) = (key::number_at(&row, 1).unwrap_or(0), row.get(9..).unwrap_or_default());
         let name = String::from_utf8_lossy(name);
         if load::<i64>(state, &row)?.is_some_and(|from| from <= now) && !access::is_revoked(state, &name)? {

@@ -48,8 +48,11 @@ impl<D: Disk, T> Turn<'_, D, T> {
             request => request,
         };
         self.authorize_call(client, &request)?;
-        let is_for_any_server =
-            matches!(request, Request::Monitor(monitor::Request::Clock) | Request::PreferMapChanges);
+        let is_for_any_server = matches!(
+            request,
+            Request::Monitor(monitor::Request::Clock | monitor::Request::StateSize)
+                | Request::PreferMapChanges
+        );
         if !is_for_any_server && !self.core.is_leader() {
             return Err(self.not_leader());
         }
@@ -180,6 +183,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
         use monitor::{Reply, Request};
         let reply = match request {
             Request::Clock => Reply::Clock(self.now.wall),
+            Request::StateSize => Reply::StateSize(self.core.replica.state_size),
             Request::Report(activity) => {
                 self.in_tree(|all, cx| all.activities.take_activity(cx, client, activity))?
             }

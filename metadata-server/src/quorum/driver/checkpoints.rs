@@ -8,6 +8,11 @@ use crate::quorum::error::StorageError;
 use crate::quorum::state_machine::{StateError, StateMachine};
 use crate::quorum::storage::remove_damaged_states;
 
+/// Bytes per millisecond that the checkpoints of a lightly used state write beside its rows.
+const OVERHEAD_RATE: u64 = 50;
+/// The longest time between two checkpoints, in milliseconds.
+const INTERVAL_MAX_MS: u64 = 600_000;
+
 pub(super) struct Checkpoints {
     pub(super) interval_ms: u64,
     pub(super) bytes: u64,
@@ -15,6 +20,8 @@ pub(super) struct Checkpoints {
     /// The state's file is of no use any more, until there is another one.
     pub(super) is_given_up: bool,
     pub(super) last_at: Tick,
+    /// When one was last begun or postponed.
+    pub(super) considered_at: Tick,
     /// Bytes applied since the last one began.
     pub(super) applied_bytes: u64,
 }
@@ -26,13 +33,26 @@ impl Checkpoints {
         } else if self.applied_bytes >= self.bytes {
             Some(0)
         } else {
-            Some(self.last_at + self.interval_ms)
+            Some(self.considered_at + self.interval_ms)
         }
+    }
+
+    /// Whether one that is due is worth its `overhead`. The bytes to replay after a crash stay bounded either way.
+    fn is_worthwhile(&self, now: Tick, overhead: u64) -> bool {
+        self.applied_bytes >= self.bytes
+            || now >= self.last_at + (overhead / OVERHEAD_RATE).min(INTERVAL_MAX_MS)
     }
 }
 
 impl Driver {
-    pub(super) fn start_checkpoint(&mut self, state: &mut impl StateMachine, now: Tick) {
+    pub(super) fn handle_checkpoint_due(&mut self, state: &mut impl StateMachine, now: Tick) {
+        self.checkpoints.considered_at = now;
+        if self.checkpoints.is_worthwhile(now, state.checkpoint_overhead()) {
+            self.start_checkpoint(state, now);
+        }
+    }
+
+    fn start_checkpoint(&mut self, state: &mut impl StateMachine, now: Tick) {
         self.checkpoints.last_at = now;
         self.checkpoints.applied_bytes = 0;
         let Some(job) = state.checkpoint() else { return };
@@ -97,4 +117,30 @@ impl Driver {
 /// The result of blocking work; a panic in it is an error like any other.
 async fn ended<T>(work: JoinHandle<Result<T, StateError>>) -> Result<T, StateError> {
     work.await.unwrap_or_else(|error| Err(error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_state_with_few_changes_gets_few_checkpoints() {
+        let first_second = |applied_bytes, overhead| {
+            let checkpoints = Checkpoints {
+                interval_ms: 5_000,
+                bytes: 8 << 20,
+                is_running: false,
+                is_given_up: false,
+                last_at: 0,
+                considered_at: 0,
+                applied_bytes,
+            };
+            (5..).find(|seconds| checkpoints.is_worthwhile(seconds * 1000, overhead))
+        };
+        assert_eq!(
+            [0, 11_000_000, 116_000_000].map(|overhead| first_second(100, overhead)),
+            [5, 220, 600].map(Some)
+        );
+        assert_eq!(first_second(8 << 20, 116_000_000), Some(5), "the log to replay is bounded");
+    }
 }

@@ -156,6 +156,7 @@ impl Driver {
             is_running: false,
             is_given_up: false,
             last_at: 0,
+            considered_at: 0,
             applied_bytes: 0,
         };
         Driver {
@@ -279,7 +280,7 @@ impl Driver {
                     self.handle_network(event, state, now)?;
                 }
             }
-            Event::CheckpointDue => self.start_checkpoint(state, now),
+            Event::CheckpointDue => self.handle_checkpoint_due(state, now),
             Event::CheckpointEnded { generation, result } => {
                 self.handle_checkpoint_ended(generation, result, state)?;
             }

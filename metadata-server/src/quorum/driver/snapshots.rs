@@ -34,9 +34,11 @@ enum Source {
 
 impl Source {
     fn of(file: &StateFile, bytes: u64) -> Result<Source, StateError> {
+        // First, because a checkpoint may raise the format meanwhile.
+        let splits = file.splits();
         let source = file.source()?;
         let rows = source.layer.rows()?;
-        Ok(Source::Transfer(Box::new(source), Offer { rows, bytes }))
+        Ok(Source::Transfer(Box::new(source), Offer { rows, bytes, splits }))
     }
 
     fn zxid(&self) -> Zxid {

@@ -1,7 +1,7 @@
 //! Tests of the parts that touch the disk and the network.
 
 mod archive;
-mod crash_disk;
+pub(crate) mod crash_disk;
 mod disk;
 mod log;
 pub(super) mod loopback;
