@@ -18,6 +18,8 @@ pub(crate) const TESTS: &[Row] = &[
 const LIMIT: Duration = Duration::from_secs(60);
 const FILES: u64 = 12_000;
 const FILE_BYTES: u64 = 4_096;
+/// A state with less waste than this is not compacted.
+const SLACK_BYTES: u64 = 32 << 20;
 
 /// Waits until every server's state has bytes on its disk and in use for which `holds` is true.
 fn wait_for_sizes(cluster: &Cluster, what: &str, holds: impl Fn(u64, u64) -> bool) -> anyhow::Result<()> {
@@ -49,7 +51,9 @@ fn state_size(scene: &Scene) -> anyhow::Result<()> {
         used > bytes && taken < bytes * 3 / 2
     })?;
     scene.bash(60, "mv a/d/aaa? a/; rm -r a/d; cat a/.zabfs/sync")?;
-    wait_for_sizes(&cluster, "every state to shrink", |taken, _| taken < bytes / 2)?;
+    wait_for_sizes(&cluster, "every state to shrink", |taken, used| {
+        used < bytes / 20 && taken <= 3 * used + SLACK_BYTES
+    })?;
 
     cluster.kill_all_servers()?;
     cluster.start_all()?;
