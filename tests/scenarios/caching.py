@@ -182,12 +182,12 @@ def waits_for(mount, directory, change):
 
 
 def read_everything(a, b):
-    for name, size in (("small", 3), ("large", 100_000), ("removed", 100_000)):
+    for name, size in (("small", 3), ("second", 3), ("large", 100_000), ("removed", 100_000)):
         (b / name).write_bytes(b"o" * size)
 
     def is_leased():
         state(a)
-        return leases(a) >= 4
+        return leases(a) >= 5
 
     wait_until("the reader has leases", is_leased)
     expect((a / "absent").exists(), False, "the absent name")
@@ -199,20 +199,12 @@ def hold_open(path):
         yield file.read()
 
 
-def settle_heartbeats(mount, directory):
-    """Returns when a mount that got SIGSTOP or SIGKILL sends nothing more, and the leader has answered what it sent."""
+def outlast_the_last_heartbeat(directory):
+    """Changes another leased file after the first one.
 
-    def is_still():
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            threads = Path(f"/proc/{mount}/task").iterdir()
-            return all((thread / "stat").read_text().rpartition(") ")[2][0] in "TZ" for thread in threads)
-        return not Path(f"/proc/{mount}").exists()
-
-    wait_until("the mount stands still", is_still)
-    # Each takes a round of the quorum, as a heartbeat does, and recalls nothing.
-    for number in range(3):
-        with open(directory.parent / f".zabfs/locks/round-{number}", "w"):
-            pass
+    A heartbeat that waited for its quorum round during the first recall has extended the other leases by its 750 ms.
+    """
+    (directory / "second").write_bytes(b"new")
 
 
 def a_frozen_reader_delays_a_writer_once(a, b, mount):
@@ -220,10 +212,9 @@ def a_frozen_reader_delays_a_writer_once(a, b, mount):
     reader = Actor(hold_open, a / "removed")
     reader.step()
     with frozen(mount):
-        # A heartbeat that is still on its way would extend the leases after their first recall.
-        settle_heartbeats(mount, b)
         # The reader's session outlasts the test, so only the end of its leases can end this wait.
         expect(waits_for(mount, b, lambda: (b / "small").write_bytes(b"new")), True, "the first change waits")
+        outlast_the_last_heartbeat(b)
         expect(waits_for(mount, b, lambda: change_the_rest(b)), False, "later changes wait")
     expect(state(a), state(b), "the tree after the thaw")
     expect(reader.step(), b"o" * 100_000, "the file that the reader had open")
@@ -233,8 +224,8 @@ def a_frozen_reader_delays_a_writer_once(a, b, mount):
 def a_killed_reader_delays_a_writer_once(a, b, mount):
     read_everything(a, b)
     os.kill(int(mount), signal.SIGKILL)
-    settle_heartbeats(mount, b)
     (b / "small").write_bytes(b"new")
+    outlast_the_last_heartbeat(b)
     expect(waits_for(mount, b, lambda: change_the_rest(b)), False, "later changes wait")
 
 
