@@ -168,7 +168,7 @@ groups:
         annotations:
           summary: "{{ $value }} certificates expire soon, and have not been renewed."
           description: >-
-            'zabfs status' names them, and says how to renew each.
+            'zabfs status' names them, and says what can be done.
 
       - alert: ZabfsMountDisconnected
         expr: zabfs_mount_connected == 0

@@ -123,7 +123,7 @@ pub struct Node {
     counters: Counters,
     /// Free bytes on its disk, once they are known.
     disk_free: Option<u64>,
-    /// Likewise the size of its state.
+    /// The size of the state's file, once it is measured.
     space: Option<StateSpace>,
     started: Instant,
     /// When the call into the core began that is under way.
@@ -253,7 +253,7 @@ impl Node {
             .filter(|connection| connection.peer().role.is_server())
     }
 
-    /// See [`Core::handle_lifetimes`].
+    /// Tells the core when the certificates end that nobody renews.
     pub(crate) fn note_lifetimes(&mut self, lifetimes: crate::replica::Lifetimes) {
         self.core.handle_lifetimes(lifetimes);
     }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! heads    key                               → the first 1012 − key length bytes
-//! pieces   key length u8, key, index u16 BE  → the rest, in parts that are no longer
+//! pieces   key length u8, key, index u16 BE  → the rest, in parts of at most that length
 //! ```
 //!
 //! Invariant: only a head of exactly that length has pieces. A longer one is a whole value, so a table that was written without

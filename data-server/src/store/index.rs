@@ -173,9 +173,9 @@ impl Index {
     /// Bytes that each object's record takes of its pages.
     #[cfg(test)]
     pub(super) fn object_footprints(&self) -> Vec<u64> {
-        let base = self.base().unwrap();
-        let rows = base.objects.range((Bound::Unbounded, Bound::Unbounded)).unwrap();
-        rows.map(|row| row.unwrap().footprint().unwrap()).collect()
+        let base = self.base().expect("the test's index opens");
+        let rows = base.objects.range((Bound::Unbounded, Bound::Unbounded)).expect("the test's disk works");
+        rows.map(|row| row.and_then(|row| row.footprint()).expect("the test's disk works")).collect()
     }
 
     fn begin(&self) -> Result<WriteTransaction, StoreError> {
