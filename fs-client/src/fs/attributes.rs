@@ -9,6 +9,7 @@ use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::meta::MetaFailure;
 use crate::special::Node;
 use protocol::meta::{self, SetTime, Space};
+use protocol::monitor::StateSize;
 use protocol::name::NAME_MAX;
 use protocol::posix_acl::ACCESS_XATTR;
 use protocol::quota::Capacity;
@@ -170,8 +171,22 @@ impl ZabFs {
     }
 
     pub(crate) async fn statfs(&self, at: InodeId) -> Answer {
-        let capacity = self.engine.namespace.capacity(at).await?;
-        Ok(Reply::Statfs(limited(figures(capacity.space), capacity)))
+        let namespace = &self.engine.namespace;
+        let (capacity, state) = tokio::join!(namespace.capacity(at), namespace.state_size());
+        let capacity = capacity?;
+        Ok(Reply::Statfs(limited(figures(capacity.space, state), capacity)))
+    }
+
+    /// The `statfs` of `.zabfs`, whose blocks are those of the metadata leader's state.
+    pub(crate) async fn statfs_of_state(&self) -> Answer {
+        let namespace = &self.engine.namespace;
+        let (capacity, state) = tokio::join!(namespace.capacity(InodeId::ROOT), namespace.state_size());
+        let mut space = capacity?.space;
+        if let Some(state) = state {
+            let used = state.used_bytes.unwrap_or(state.bytes);
+            (space.total, space.free) = (used.saturating_add(state.room_bytes), state.room_bytes);
+        }
+        Ok(Reply::Statfs(figures(space, state)))
     }
 }
 
@@ -192,10 +207,13 @@ fn wanted(change: SetAttr) -> meta::SetAttr {
     }
 }
 
-fn figures(space: Space) -> Statfs {
+fn figures(space: Space, state: Option<StateSize>) -> Statfs {
+    /// What an empty file takes of the state, rounded up.
+    const INODE_BYTES: u64 = 512;
     let block = u64::from(BLOCK_SIZE);
-    // Inodes are not limited by themselves; a round large number keeps tools that compute percentages happy.
-    let files = space.inodes.saturating_add(space.free / block).max(1);
+    // An older leader does not tell its room. A program with a 32-bit `statfs` gets EOVERFLOW for more than 2³² inodes.
+    let free = state.map_or(space.free / block, |state| state.room_bytes / INODE_BYTES);
+    let files = space.inodes.saturating_add(free).min(u32::MAX.into()).max(space.inodes).max(1);
     Statfs {
         blocks: space.total / block,
         blocks_free: space.free / block,
@@ -227,8 +245,20 @@ mod tests {
 
     #[test]
     fn figures_are_in_blocks() {
-        let shown = figures(Space { total: 1 << 20, free: 1 << 19, inodes: 10 });
+        let shown = figures(Space { total: 1 << 20, free: 1 << 19, inodes: 10 }, None);
         assert_eq!((shown.blocks, shown.blocks_free, shown.files, shown.files_free), (256, 128, 138, 128));
-        assert_eq!(figures(Space::default()).files, 1);
+        assert_eq!(figures(Space::default(), None).files, 1);
+    }
+
+    #[test]
+    fn free_inodes_are_the_room_of_the_state() {
+        let inodes = |room_bytes| {
+            let mut state = StateSize::default();
+            state.room_bytes = room_bytes;
+            let shown = figures(Space { total: 1 << 40, free: 1 << 39, inodes: 10 }, Some(state));
+            (shown.files, shown.files_free)
+        };
+        assert_eq!([0, 5_120].map(inodes), [(10, 0), (20, 10)]);
+        assert_eq!(inodes(1 << 50).0, u64::from(u32::MAX));
     }
 }

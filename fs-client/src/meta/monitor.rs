@@ -256,6 +256,16 @@ async fn ask(link: &SessionLink, call: &Call) -> Result<Response, String> {
 }
 
 impl MetaClient {
+    /// The size of the state on the server that this client is attached to. It asks once.
+    pub(crate) async fn state_size(&self) -> Option<StateSize> {
+        let link = self.attachment.borrow().as_ref().map(|attachment| attachment.link.clone());
+        let link = link.filter(|link| link.version() >= version::SPLIT_ROWS)?;
+        match link.call(&call::Request::Monitor(Request::StateSize).into()).await {
+            Ok(Ok(call::Reply::Monitor(Reply::StateSize(size)))) => size,
+            _ => None,
+        }
+    }
+
     /// Sends the leader a report, once. The next one replaces it anyway.
     pub(crate) async fn report(&self, activity: Activity, suggests_write_through: bool) {
         let Some(link) = self.attachment.borrow().as_ref().map(|attachment| attachment.link.clone()) else {

@@ -238,6 +238,7 @@ impl ZabFs {
                 self.handles.remove(handle);
                 Ok(Reply::Done)
             }
+            Operation::StatFs if id == ROOT => self.statfs_of_state().await,
             Operation::StatFs => self.statfs(InodeId::ROOT).await,
             Operation::Fsync { .. } | Operation::FsyncDir { .. } => Ok(Reply::Done),
             Operation::GetXattr { name, size } => match node {

@@ -273,3 +273,20 @@ fn a_mount_lets_go_of_a_leased_file_that_has_grown_since_a_snapshot() {
         assert!(matches!(shown, Some(MetaReply::Attr(Attr { size: 0x10_0000, .. }))), "{shown:?}");
     }
 }
+
+#[test]
+fn the_files_of_a_deleted_snapshot_are_reclaimed_without_waiting_for_the_clock() {
+    let mut volume = Volume::new();
+    (0..3_000).for_each(|number| _ = volume.file(ROOT, &number.to_string(), 0));
+    let snapshot = volume.take(ROOT, 0);
+    (0..3_000).for_each(|number| _ = volume.run(unlink(&number.to_string())).expect("a removal"));
+    assert!(volume.rig.rows(key::CHANGED) >= 3_000);
+    volume.snapshots(Ask::Delete { snapshot, force: false }).expect("it is deleted");
+    volume.rig.ms += 200;
+    while volume.rig.core.next_deadline().is_some_and(|at| at <= volume.rig.ms) {
+        let now = volume.rig.now();
+        volume.rig.core.handle_tick(&mut volume.rig.quorum, now);
+        volume.rig.settle();
+    }
+    assert_eq!(volume.rig.rows(key::CHANGED), 0);
+}

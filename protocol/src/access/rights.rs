@@ -295,14 +295,13 @@ impl Rights {
     fn of_monitoring(request: &monitor::Request) -> Self {
         match request {
             monitor::Request::Clock => row(Anyone, Reads, Unrestricted),
-            monitor::Request::Report(_) | monitor::Request::SuggestWriteThrough => {
-                row(Clients, Reads, Unrestricted)
-            }
+            monitor::Request::Report(_)
+            | monitor::Request::SuggestWriteThrough
+            | monitor::Request::StateSize => row(Clients, Reads, Unrestricted),
             monitor::Request::Versions => row(Clients, Reads, Guarded),
             monitor::Request::Overview(_)
             | monitor::Request::StaleSessions
             | monitor::Request::WriteThroughSuggestions
-            | monitor::Request::StateSize
             | monitor::Request::ZooKeeper
             | monitor::Request::Snapshots => row(Clients, Reads, Cluster),
             monitor::Request::Cold(cold::Request::Status) => row(Anyone, Reads, Unrestricted),

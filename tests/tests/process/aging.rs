@@ -12,6 +12,7 @@ use crate::space::wait_for_text;
 
 pub(crate) const TESTS: &[Row] = &[
     ("aging::the_state_takes_what_its_files_do_and_shrinks_without_them", (120, 120), state_size),
+    ("aging::a_sole_server_keeps_no_archive_and_df_shows_its_state", (120, 120), sole_server),
     ("aging::the_status_warns_before_a_certificate_from_init_ends", (90, 90), certificates),
 ];
 
@@ -60,6 +61,31 @@ fn state_size(scene: &Scene) -> anyhow::Result<()> {
     let fresh = scene.mount(&cluster, "b")?;
     scene.bash(60, &format!("cat {}/aaa? | cmp - <(head -c {} source)", fresh.display(), 26 * FILE_BYTES))?;
     zabfs(&cluster, &["fsck", "--no-objects"], LIMIT)?.success().map(drop)
+}
+
+fn sole_server(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, ..Options::default() })?;
+    scene.mount_with(&cluster, "a", "cache=full")?;
+    let bytes = 2 * FILES * FILE_BYTES;
+    let fill =
+        format!("mkdir a/d; head -c {bytes} /dev/urandom | split -b 16000 -a 4 - a/d/; cat a/.zabfs/sync");
+    scene.bash(60, &fill)?;
+    let figure = |script: &str| anyhow::Ok(scene.bash(10, script)?.trim().parse::<u64>()?);
+    let state_in_df = || figure("df -B1 --output=used a/.zabfs | tail -1");
+    let directory = format!("du -sB1 '{}/metadata-1' | cut -f1", cluster.layout().dir().display());
+    wait_until("the directory to take little more than the files", LIMIT, || {
+        let (shown, taken) = (state_in_df()?, figure(&directory)?);
+        ensure!(shown > bytes && taken < bytes * 3 / 2, "df shows {shown} bytes, and du {taken}");
+        Ok(())
+    })?;
+    scene.bash(60, "rm -r a/d; cat a/.zabfs/sync")?;
+    cluster.kill_all_servers()?;
+    cluster.start_all()?;
+    Ok(wait_until("df to count the removed files as free", LIMIT, || {
+        let shown = state_in_df()?;
+        ensure!(shown < bytes / 10, "df shows {shown} bytes");
+        Ok(())
+    })?)
 }
 
 fn certificates(scene: &Scene) -> anyhow::Result<()> {

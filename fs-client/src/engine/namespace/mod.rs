@@ -31,11 +31,18 @@ pub(crate) struct Namespace {
     files: Rc<Files>,
     contents: Rc<Contents>,
     spaces: RefCell<BTreeMap<InodeId, space::KnownSpace>>,
+    state: std::cell::Cell<Option<space::KnownState>>,
 }
 
 impl Namespace {
     pub(super) fn new(meta: Rc<MetaClient>, contents: Rc<Contents>) -> Self {
-        Self { meta, files: contents.files().clone(), contents, spaces: RefCell::default() }
+        Self {
+            meta,
+            files: contents.files().clone(),
+            contents,
+            spaces: RefCell::default(),
+            state: None.into(),
+        }
     }
 
     pub(crate) async fn lookup(&self, parent: InodeId, name: EntryName) -> Result<Attr, Errno> {

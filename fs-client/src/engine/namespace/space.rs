@@ -3,6 +3,7 @@
 use super::Namespace;
 use crate::meta::MetaFailure;
 use crate::os;
+use protocol::monitor::StateSize;
 use protocol::quota::Capacity;
 use protocol::{Errno, InodeId};
 use std::time::Duration;
@@ -32,7 +33,25 @@ impl KnownSpace {
     }
 }
 
+/// The last answer about the metadata leader's state.
+#[derive(Clone, Copy)]
+pub(super) struct KnownState {
+    size: StateSize,
+    asked_at: Duration,
+}
+
 impl Namespace {
+    /// The size of the leader's state, or its last known one. `None` if no leader has told it.
+    pub(crate) async fn state_size(&self) -> Option<StateSize> {
+        let asked_at = os::boottime();
+        if self.state.get().is_none_or(|known| asked_at >= known.asked_at + REUSED_FOR)
+            && let Ok(Some(size)) = tokio::time::timeout(CAPACITY_TIMEOUT, self.meta.state_size()).await
+        {
+            self.state.set(Some(KnownState { size, asked_at }));
+        }
+        self.state.get().map(|known| known.size)
+    }
+
     /// What is known is told at once when no server answers. A leader that no data server has reported to yet says 0:
     /// then too. Only a client that never knew waits.
     pub(crate) async fn capacity(&self, at: InodeId) -> Result<Capacity, Errno> {

@@ -85,8 +85,9 @@ impl Driver {
         peer.set_archive_start(extent.start);
         let pin = peer.archive_pins().into_iter().map(|(_, pin)| pin).min();
         let room = (extent.bytes + free).saturating_sub(reserve);
-        // Its log ends before the leader's archive begins.
-        self.disk.retain(if self.needs_state {
+        let is_alone = peer.pending_membership().unwrap_or(peer.membership()).members().count() == 1;
+        // A log is of no use that ends before the leader's archive begins. A new member is sent the state.
+        self.disk.retain(if self.needs_state || (is_alone && pin.is_none()) {
             Retention::default()
         } else {
             Retention::new(state, room, pin)
