@@ -4,7 +4,6 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::log::Log;
-use crate::mutant;
 use crate::quorum::reached_by_majority;
 use crate::silences::Silences;
 use crate::storage::{Effect, Storage};
@@ -105,8 +104,8 @@ pub(crate) struct Core {
 impl Core {
     pub(crate) fn new(config: Config, record: Record, log: Log, applied: Zxid, now: Tick, seed: u64) -> Core {
         // A lease that this directory's earlier incarnation took part in may still be running.
-        let needs_no_guard = record.is_fresh() || mutant!("no-guard-after-restart");
-        let guard_until = if needs_no_guard { now } else { now.saturating_add(config.election_timeout_ms) };
+        let guard_until =
+            if record.is_fresh() { now } else { now.saturating_add(config.election_timeout_ms) };
         let mut core = Core {
             durable: log.last(),
             stream_end: log.last(),
@@ -155,8 +154,7 @@ impl Core {
     /// their silence. Otherwise a machine that carries a whole quorum elects a leader after every pause.
     pub(crate) fn observe(&mut self, now: Tick) {
         let gap = now.saturating_sub(self.now);
-        let counted = if mutant!("own-absence-counts") { gap } else { gap.min(2 * self.config.heartbeat_ms) };
-        self.present += counted;
+        self.present += gap.min(2 * self.config.heartbeat_ms);
         self.now = self.now.max(now);
         self.backoff.observe(self.now, gap, &self.config);
     }
@@ -207,10 +205,7 @@ impl Core {
 
     /// What has to agree: the committed membership, and the one that may replace it.
     fn memberships(&self) -> impl Iterator<Item = &Membership> {
-        let pending = self.pending_membership().filter(|_| !mutant!("old-membership-decides"));
-        let committed =
-            (pending.is_none() || !mutant!("new-membership-decides")).then_some(&self.record.membership);
-        committed.into_iter().chain(pending)
+        std::iter::once(&self.record.membership).chain(self.pending_membership())
     }
 
     /// Whether the cluster was formed, as far as we know. Nobody votes or leads before.
@@ -250,14 +245,14 @@ impl Core {
 
     /// Whether we follow as a voter: our acks count now.
     pub(crate) fn may_vote(&self) -> bool {
-        self.is_bound_voter() && (!self.record.needs_sync || mutant!("damaged-log-votes"))
+        self.is_bound_voter() && !self.record.needs_sync
     }
 
     /// Whether we take part in elections: somebody may count us.
     pub(crate) fn takes_part(&self) -> bool {
         let (id, uuid) = (self.id(), self.record.data_uuid);
         let is_hinted = self.hint.as_ref().is_some_and(|hint| hint.is_voter(id, uuid));
-        let is_whole = !self.record.needs_sync || mutant!("damaged-log-votes");
+        let is_whole = !self.record.needs_sync;
         self.is_formed() && is_whole && (is_hinted || self.is_bound_voter())
     }
 
@@ -473,16 +468,11 @@ impl Core {
         self.learn_membership(membership);
         self.record.snapshot = Some(SnapshotRef { id: snapshot.id, zxid: snapshot.zxid });
         self.record.log_start = snapshot.zxid;
-        if !mutant!("snapshot-keeps-the-log") {
-            self.record.log_generation += 1;
-        }
+        self.record.log_generation += 1;
         self.stream_end = snapshot.zxid;
         let version = self.record.membership.version;
         let token = self.storage.issue(Effect::Installed { snapshot, version }, self.now);
         self.outputs.push_back(Output::InstallSnapshot { snapshot, record: self.record.clone(), token });
-        if mutant!("snapshot-in-memory") {
-            self.switch_to(snapshot.zxid);
-        }
         token
     }
 
@@ -513,8 +503,7 @@ impl Core {
     /// Whether this disk could do without the leader's. A stall that they share begins a little later here, so half of one is
     /// no good sign.
     pub(crate) fn is_disk_quick(&self) -> bool {
-        let shared_ms = self.config.disk_stall_ms / if mutant!("shared-stall-counts") { 1 } else { 2 };
-        !self.storage.is_stalled(shared_ms, self.now)
+        !self.storage.is_stalled(self.config.disk_stall_ms / 2, self.now)
     }
 
     /// Whether disk and memory agree.
@@ -534,9 +523,7 @@ impl Core {
                 // leave a peer that claims a history it loses at the next crash.
                 Effect::Installed { snapshot, version } => {
                     self.recorded = version;
-                    if !mutant!("snapshot-in-memory") {
-                        self.switch_to(snapshot.zxid);
-                    }
+                    self.switch_to(snapshot.zxid);
                 }
             }
         }
@@ -561,8 +548,7 @@ impl Core {
 
     /// Keeps what a checkpoint at `upto` does not replace, a window behind it and what lies after `pinned`.
     pub(crate) fn compact(&mut self, upto: Zxid, pinned: Option<Zxid>) {
-        let upto =
-            if mutant!("log-purged-ahead-of-checkpoint") { self.delivered } else { upto.min(self.delivered) };
+        let upto = upto.min(self.delivered);
         if !self.log.contains(upto) {
             return;
         }
@@ -602,13 +588,12 @@ impl Core {
         let from = self.turn.1;
         let by_bytes = self.log.forward_from(from, LARGE_BYTES).max(self.log.ahead_of(from, 1));
         let next = self.log.ahead_of(from, self.config.deliver_at_once).min(by_bytes);
-        let next = if mutant!("backlog-at-once") { commit } else { next };
         self.advance_commit(next.min(commit));
     }
 
     /// The one way to the state machine: committed *and* on this disk, so that no state is ahead of its own log.
     fn deliver(&mut self) {
-        let upto = if mutant!("delivery-before-disk") { self.commit } else { self.commit.min(self.durable) };
+        let upto = self.commit.min(self.durable);
         while self.delivered < upto {
             let Some(entry) = self.log.entry_after(self.delivered) else { return };
             let output = Output::Deliver { zxid: entry.zxid, txn: entry.delivery() };

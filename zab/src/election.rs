@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use crate::core::{Core, Next};
-use crate::mutant;
 use crate::{Body, DataUuid, Membership, PeerId, Role, Standing, Tick, Vote};
 
 /// The role without a leader.
@@ -30,7 +29,7 @@ pub(crate) struct Looking {
 impl Looking {
     pub(crate) fn new(core: &Core) -> Looking {
         Looking {
-            draining: !mutant!("next-role-before-the-disk") && !mutant!("snapshot-in-memory"),
+            draining: true,
             vote: None,
             votes: BTreeMap::new(),
             resend_at: core.now,
@@ -136,9 +135,7 @@ impl Looking {
             // It decided for us in an earlier round and waits for us: it would follow if we led now. Did this count for
             // nothing, voters that give up waiting one after the other would never be in one round with us.
             (Standing::Following { leader }, Some(vote))
-                if leader == core.id()
-                    && self.vote == Some(vote)
-                    && !mutant!("waiting-voters-do-not-count") =>
+                if leader == core.id() && self.vote == Some(vote) =>
             {
                 self.votes.insert(from, (uuid, vote));
             }
@@ -224,8 +221,7 @@ impl Looking {
     fn decide(&mut self, core: &mut Core) -> Next {
         let Some(mine) = self.vote else { return Next::Stay };
         let agrees = |id: PeerId, uuid: DataUuid| {
-            let is_bound = |known: DataUuid| known == uuid || mutant!("wiped-voter-votes");
-            self.votes.get(&id).is_some_and(|(known, vote)| is_bound(*known) && *vote == mine)
+            self.votes.get(&id).is_some_and(|(known, vote)| *known == uuid && *vote == mine)
         };
         // To follow takes less than to lead: the candidate may count by an older or newer membership than we, waits for
         // us, and has to prove itself to all quorums that it knows of.

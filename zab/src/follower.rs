@@ -4,7 +4,6 @@
 //! what is on disk. There is no repair within a session.
 
 use crate::core::{Core, Next};
-use crate::mutant;
 use crate::{Body, DataUuid, Entry, Membership, PeerId, Progress, Role, SnapshotDescriptor, Tick, Zxid};
 
 /// Positions in one `AckEpoch`: more epochs than any log keeps, and a bound on the message.
@@ -167,9 +166,7 @@ impl Follower {
         match self.phase {
             Phase::Joining if core.now >= self.resend_at => self.send_follower_info(core),
             Phase::Guarded { epoch } if core.now >= core.guard_until => self.promise(core, epoch),
-            Phase::Promising { epoch, token }
-                if core.storage.is_durable(token) || mutant!("promise-in-memory") =>
-            {
+            Phase::Promising { epoch, token } if core.storage.is_durable(token) => {
                 self.phase = Phase::Promised { epoch };
                 self.progress_at = core.now;
                 self.send_ack_epoch(core, epoch);
@@ -188,9 +185,7 @@ impl Follower {
             }
             // Everything before the record in the storage stream is durable with it: history, then the epoch, and
             // only now the acknowledgement. (An epoch on disk before its history made a short log look newest.)
-            Phase::Adopting { epoch, token }
-                if core.storage.is_durable(token) || mutant!("newleader-acked-before-disk") =>
-            {
+            Phase::Adopting { epoch, token } if core.storage.is_durable(token) => {
                 self.progress_at = core.now;
                 self.phase = Phase::Synced { epoch };
             }
@@ -284,7 +279,7 @@ impl Follower {
         } else if epoch == promised && core.record.accepted_leader == Some(self.leader) {
             self.phase = Phase::Promised { epoch };
             self.send_ack_epoch(core, epoch);
-        } else if epoch > promised || (epoch == promised && established) || mutant!("promise-goes-back") {
+        } else if epoch > promised || (epoch == promised && established) {
             // An established leader's quorum has outwaited every lease before it, so that we need not; and whoever
             // else we promised the same epoch to cannot gather a quorum in it any more.
             self.phase = Phase::Guarded { epoch };
@@ -330,10 +325,9 @@ impl Follower {
         }
         if seq <= self.seq {
             core.counters.duplicates += 1;
-            let is_fault = mutant!("repetition-is-a-fault");
-            return Err(if is_fault { self.malformed(core) } else { Next::Stay });
+            return Err(Next::Stay);
         }
-        if seq != self.seq + 1 && !mutant!("log-with-holes") {
+        if seq != self.seq + 1 {
             return Err(self.lost_something(core));
         }
         self.seq = seq;
@@ -353,13 +347,8 @@ impl Follower {
             core.counters.refused_truncations += 1;
             return self.abandon(core, "its leader would take back what is committed");
         }
-        if common < core.log.last() && !mutant!("no-truncation") {
+        if common < core.log.last() {
             core.truncate(common);
-        }
-        if mutant!("epoch-before-history") {
-            core.record.current_epoch = epoch;
-            core.record.accepted_epoch = core.record.accepted_epoch.max(epoch);
-            core.save_record();
         }
         self.phase = Phase::Syncing { epoch };
         Next::Stay
@@ -414,7 +403,7 @@ impl Follower {
         }
         // The leader says what stands before the first entry. A history with an epoch missing in between would
         // otherwise look contiguous.
-        if prev != core.log.last() && !mutant!("log-with-holes") {
+        if prev != core.log.last() {
             return self.lost_something(core);
         }
         for entry in entries {
@@ -438,8 +427,7 @@ impl Follower {
             return next;
         }
         // Zab, phase 2: adopt the leader's history, all of it, for the epoch promised in discovery.
-        let has_all = core.log.last() == last || mutant!("no-truncation");
-        if !matches!(self.phase, Phase::Syncing { .. }) || !has_all {
+        if !matches!(self.phase, Phase::Syncing { .. }) || core.log.last() != last {
             return self.malformed(core);
         }
         core.record.current_epoch = epoch;
@@ -506,7 +494,7 @@ impl Follower {
             core.counters.stale += 1;
             return Next::Stay;
         }
-        if sent > self.seq && !mutant!("log-with-holes") {
+        if sent > self.seq {
             return self.lost_something(core);
         }
         core.hear(&mut self.heard_at);
@@ -530,9 +518,6 @@ impl Follower {
     }
 
     fn extend_guard(&self, core: &mut Core) {
-        if mutant!("followers-guard-nothing") {
-            return;
-        }
         core.guard_until = core.guard_until.max(core.now.saturating_add(core.config.election_timeout_ms));
     }
 
@@ -569,8 +554,7 @@ impl Follower {
     fn may_deliver(&self, core: &Core) -> bool {
         let is_crowded =
             || core.log.bytes_between(core.checkpointed, core.log.last()) > core.config.log_bytes_max / 2;
-        matches!(self.phase, Phase::Broadcast { .. })
-            || (self.phase.is_streaming() && (is_crowded() || mutant!("commit-before-uptodate")))
+        matches!(self.phase, Phase::Broadcast { .. }) || (self.phase.is_streaming() && is_crowded())
     }
 
     /// Whether nothing but time is between this and more to deliver.
@@ -584,13 +568,12 @@ impl Follower {
 
     /// What may be claimed now: only what is on disk, and only of the leader's history.
     fn progress(&self, core: &Core) -> Progress {
-        let end = if mutant!("ack-before-disk") { core.log.last() } else { core.durable };
+        let end = core.durable;
         // The leader sends a window more than was claimed and waits. Otherwise the log of a server whose checkpoints lag would
         // grow in its memory without end.
         let limit = core.log.forward_from(core.checkpointed, core.config.log_bytes_max);
         let durable = match self.phase {
             _ if !self.phase.is_streaming() => Zxid::ZERO,
-            _ if mutant!("log-outgrows-checkpoints") => end,
             Phase::Broadcast { .. } => end.min(limit),
             // No checkpoint makes room while the leader needs this follower to commit.
             _ if self.leader_commit < limit => end,

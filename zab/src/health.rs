@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::{Config, PeerId, Tick, Zxid, mutant};
+use crate::{Config, PeerId, Tick, Zxid};
 
 /// So many needless elections within [`NEEDLESS_WINDOW_MS`] double the timeout, and so does each further one.
 const NEEDLESS_MIN: usize = 3;
@@ -59,8 +59,7 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn timeout(&self, config: &Config) -> Tick {
-        let doublings = if mutant!("timeouts-never-grow") { 0 } else { self.doublings };
-        config.election_timeout_ms.max(self.setting.unwrap_or(0)).saturating_mul(1 << doublings)
+        config.election_timeout_ms.max(self.setting.unwrap_or(0)).saturating_mul(1 << self.doublings)
     }
 
     fn late_ms(&self, config: &Config) -> Tick {

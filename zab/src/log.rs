@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use crate::{Entry, Membership, Payload, Zxid, mutant};
+use crate::{Entry, Membership, Payload, Zxid};
 
 /// Fixed cost of an entry in every byte bound, so that empty transactions are bounded too.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 64;
@@ -60,7 +60,7 @@ impl Log {
 
     /// The only way into the history.
     pub(crate) fn push(&mut self, entry: Entry) -> Result<(), NotContiguous> {
-        if !entry.zxid.follows(self.last()) && !mutant!("log-with-holes") {
+        if !entry.zxid.follows(self.last()) {
             return Err(NotContiguous);
         }
         let end = self.slots.back().map_or(self.start_end, |slot| slot.end) + size(&entry);

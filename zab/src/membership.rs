@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::mutant;
 use crate::quorum::majority;
 use crate::{DataUuid, PeerId};
 
@@ -63,7 +62,6 @@ impl Membership {
     /// Whether the directory `uuid` of peer `id` may vote and acknowledge.
     pub fn is_voter(&self, id: PeerId, uuid: DataUuid) -> bool {
         self.voters.get(&id) == Some(&Some(uuid))
-            || (mutant!("wiped-voter-votes") && self.voters.contains_key(&id))
     }
 
     /// Whether the directory `uuid` of peer `id` belongs to the cluster: as a voter, an observer, or the new

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::{Tick, Zxid, mutant};
+use crate::{Tick, Zxid};
 
 /// Rounds that wait for a quorum. With more outstanding, reads share the next one.
 const ROUNDS_MAX: usize = 256;
@@ -63,7 +63,7 @@ impl Rounds {
 
     /// Registers a read of the state up to `zxid`.
     pub(crate) fn read(&mut self, request: u64, zxid: Zxid, is_urgent: bool) {
-        let round = if mutant!("read-joins-an-older-round") { self.last } else { self.last + 1 };
+        let round = self.last + 1;
         self.reads.push_back(PendingRead { request, zxid, round });
         if is_urgent {
             self.wanted = round;

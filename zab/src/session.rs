@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 
 use crate::archive::Backlog;
 use crate::core::Core;
-use crate::mutant;
 use crate::{Body, DataUuid, Entry, PeerId, Progress, SnapshotDescriptor, Tick, Zxid};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,9 +135,6 @@ impl Session {
         // than the follower loses: it could otherwise replace committed transactions, which the follower
         // acknowledged, by a checkpoint that is older.
         let Some(common) = core.log.common_with(tails) else {
-            if mutant!("diff-across-a-gap") {
-                return self.sync_from(core, to, epoch, core.log.start());
-            }
             self.stage = Stage::Snapshotting { pin: core.log.start(), tails: tails.clone() };
             return true;
         };
@@ -231,9 +227,6 @@ impl Session {
                 self.send_new_leader(core, to, epoch);
             }
             let end = if self.new_leader_sent { core.log.last() } else { self.sync_point };
-            if self.new_leader_sent && !self.synced && mutant!("no-proposals-before-newleader-ack") {
-                self.sent = end;
-            }
             // Entries of the archive take memory of their own until they have left.
             let window = core.config.inflight_bytes_max.div_ceil(if is_archived { 4 } else { 1 });
             let room = window.saturating_sub(self.in_flight);
@@ -331,8 +324,7 @@ impl Session {
             self.seq += 1;
             self.up_to_date_sent = true;
             self.commit_told = core.commit;
-            let commit = if mutant!("uptodate-carries-the-ack") { self.sync_point } else { core.commit };
-            core.send(to, Body::UpToDate { session: self.id, epoch, seq: self.seq, commit });
+            core.send(to, Body::UpToDate { session: self.id, epoch, seq: self.seq, commit: core.commit });
         } else if self.commit_told < core.commit {
             self.commit_told = core.commit;
             core.send(to, Body::Commit { session: self.id, epoch, commit: core.commit });

@@ -5,7 +5,7 @@
 //! would only add to the work. Silences that ended show how long they are at present; one has to last a few times as long,
 //! within bounds, before it counts as the end of a peer.
 
-use crate::{Config, Tick, mutant};
+use crate::{Config, Tick};
 
 /// For how many of the longest silences that ended a silence has to last.
 const TIMES_LONGEST: Tick = 3;
@@ -35,9 +35,6 @@ impl Silences {
 
     /// How long a silence has to last to be the end of a peer.
     pub(crate) fn limit(&self, config: &Config) -> Tick {
-        if mutant!("silence-is-never-usual") {
-            return config.election_timeout_ms;
-        }
         let [now, before] = self.longest;
         let longest = now.max(before).saturating_mul(TIMES_LONGEST);
         longest.clamp(config.election_timeout_ms, config.silence_max_ms)

@@ -32,8 +32,7 @@ impl Zxid {
     /// [`Body::Entries`](crate::Body::Entries) proves.
     pub fn follows(self, previous: Zxid) -> bool {
         if self.epoch == previous.epoch {
-            let most = if crate::mutant!("counter-of-32-bits") { u32::MAX.into() } else { u64::MAX };
-            previous.counter < most && previous.counter + 1 == self.counter
+            previous.counter < u64::MAX && previous.counter + 1 == self.counter
         } else {
             self.epoch > previous.epoch && self.counter == 1
         }

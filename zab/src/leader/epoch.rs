@@ -3,7 +3,7 @@
 use super::{Leader, Phase};
 use crate::core::Core;
 use crate::session::{Session, Stage};
-use crate::{Output, PeerId, Role, mutant};
+use crate::{Output, PeerId, Role};
 
 impl Leader {
     pub(super) fn choose_epoch(&mut self, core: &mut Core) {
@@ -31,9 +31,7 @@ impl Leader {
         let ours = (core.record.current_epoch, core.log.last());
         self.sessions.iter().any(|(peer, session)| match &session.stage {
             Stage::Promised { current_epoch, last, .. } => {
-                self.counts(core, *peer, session)
-                    && (*current_epoch, *last) > ours
-                    && !mutant!("newer-history-ignored")
+                self.counts(core, *peer, session) && (*current_epoch, *last) > ours
             }
             _ => false,
         })

@@ -4,7 +4,7 @@ use super::{Leader, is_log_full, is_silent};
 use crate::core::Core;
 use crate::health::HUNG_MS;
 use crate::session::Session;
-use crate::{PeerId, Tick, mutant};
+use crate::{PeerId, Tick};
 
 impl Leader {
     /// A removed leader commits its removal and leaves when a quorum of the others has that on disk, or had the time.
@@ -23,8 +23,7 @@ impl Leader {
         self.established().is_some()
             && core.is_quorum(|peer, uuid| {
                 let is_there = || self.session_of(peer, uuid).is_some_and(is_whole);
-                (peer != without || mutant!("everybody-is-dispensable"))
-                    && (Leader::is_me(core, peer, uuid) || is_there())
+                peer != without && (Leader::is_me(core, peer, uuid) || is_there())
             })
     }
 

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use crate::core::{Core, Next};
 use crate::gathering::Gathering;
 use crate::health::HUNG_MS;
-use crate::mutant;
 use crate::rounds::Rounds;
 use crate::session::{Session, Stage};
 use crate::{
@@ -131,18 +130,16 @@ impl Leader {
     }
 
     fn can_count(&self, session: &Session) -> bool {
-        (session.may_vote || mutant!("damaged-log-votes"))
-            && self.epoch().is_none_or(|epoch| session.accepted_epoch <= epoch)
+        session.may_vote && self.epoch().is_none_or(|epoch| session.accepted_epoch <= epoch)
     }
 
     /// The session of a directory, if it can count.
     fn session_of(&self, peer: PeerId, uuid: DataUuid) -> Option<&Session> {
-        let is_bound = |session: &Session| session.uuid == uuid || mutant!("wiped-voter-votes");
-        self.sessions.get(&peer).filter(|session| is_bound(session) && self.can_count(session))
+        self.sessions.get(&peer).filter(|session| session.uuid == uuid && self.can_count(session))
     }
 
     fn is_me(core: &Core, peer: PeerId, uuid: DataUuid) -> bool {
-        peer == core.id() && (uuid == core.record.data_uuid || mutant!("wiped-voter-votes"))
+        peer == core.id() && uuid == core.record.data_uuid
     }
 
     /// Whether we, where we vote, and the sessions for which `agrees` holds are a quorum.
@@ -170,15 +167,13 @@ impl Leader {
             }
             return Next::Look(why);
         }
-        if self.laps.verdict(core.now).is_some() && self.is_dispensable(core) && !mutant!("slow-disk-leads") {
+        if self.laps.verdict(core.now).is_some() && self.is_dispensable(core) {
             core.yield_leadership();
             return Next::Look("its disk is much slower than those of a quorum");
         }
         match self.phase {
             Phase::Discovering => self.choose_epoch(core),
-            Phase::Choosing { epoch, token }
-                if core.storage.is_durable(token) || mutant!("epoch-told-before-disk") =>
-            {
+            Phase::Choosing { epoch, token } if core.storage.is_durable(token) => {
                 self.announce_epoch(core, epoch)
             }
             Phase::Collecting { epoch } => {
@@ -271,9 +266,7 @@ impl Leader {
     /// A stalled disk gives up leadership, unless its quorum stalls too: a change of leader would help nobody.
     fn is_disk_worse_than_quorums(&self, core: &Core) -> bool {
         let healthy = |session: &Session| session.synced && session.stalled_since.is_none();
-        !mutant!("hung-disk-leads")
-            && !core.disk_ok()
-            && core.is_quorum(|peer, uuid| self.session_of(peer, uuid).is_some_and(healthy))
+        !core.disk_ok() && core.is_quorum(|peer, uuid| self.session_of(peer, uuid).is_some_and(healthy))
     }
 
     fn drop_silent(&mut self, core: &mut Core) {
@@ -459,10 +452,8 @@ impl Leader {
     /// Ends the sessions that need what the log has no more: their snapshots would go on for nothing, and the state that they
     /// are read from grows meanwhile.
     pub(crate) fn end_outrun_sessions(&mut self, core: &mut Core) {
-        let is_outrun = |session: &Session| {
-            let needs_more = session.needs_driver() && session.pin().is_some_and(|pin| !core.reaches(pin));
-            needs_more && !mutant!("outrun-snapshots-go-on")
-        };
+        let is_outrun =
+            |session: &Session| session.needs_driver() && session.pin().is_some_and(|pin| !core.reaches(pin));
         let outrun: Vec<PeerId> =
             self.sessions.iter().filter(|(_, session)| is_outrun(session)).map(|(id, _)| *id).collect();
         for peer in outrun {
@@ -611,7 +602,6 @@ impl Leader {
 
     pub(crate) fn lease_valid(&self, core: &Core, now: Tick) -> bool {
         let length = core.config.election_timeout_ms - core.config.lease_margin_ms;
-        let length = if mutant!("lease-outlives-guard") { 3 * length } else { length };
         let confirmed_at = self.established().and(self.rounds.confirmed_at());
         core.config.lease_reads && confirmed_at.is_some_and(|at| now < at.saturating_add(length))
     }
@@ -648,8 +638,7 @@ impl Leader {
                 if Leader::is_me(core, peer, uuid) {
                     return Some(core.durable);
                 }
-                let counted = |session: &&Session| session.synced || mutant!("unsynced-acks-commit");
-                self.session_of(peer, uuid).filter(counted).map(|session| session.acked)
+                self.session_of(peer, uuid).filter(|session| session.synced).map(|session| session.acked)
             });
             if let Some(commit) = commit {
                 core.advance_commit(commit);
