@@ -3,7 +3,6 @@
 
 use crate::data::DataReply;
 use crate::id::{MapEpoch, PgId};
-use crate::mutant;
 use crate::replication::Position;
 use std::collections::BTreeMap;
 
@@ -15,10 +14,7 @@ pub struct GroupEnds(BTreeMap<PgId, (MapEpoch, Position)>);
 impl GroupEnds {
     /// What to carry to members of the group; `None` before its primary answered somebody who knew of this fence.
     pub fn of(&self, pg: PgId, fence: MapEpoch) -> Option<Position> {
-        self.0
-            .get(&pg)
-            .filter(|(known, _)| *known >= fence || mutant!("members-asked-before-the-fence-is-shown"))
-            .map(|(_, at)| *at)
+        self.0.get(&pg).filter(|(known, _)| *known >= fence).map(|(_, at)| *at)
     }
 
     /// Takes in the answer to a request that showed this fence.

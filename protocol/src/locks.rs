@@ -5,7 +5,6 @@
 
 use crate::SessionId;
 use crate::meta::{LockEntry, LockResource};
-use crate::mutant;
 use serde::{Deserialize, Serialize};
 
 /// Most locks of a file that a session keeps to itself: with more it does not begin to, and at this many it returns them.
@@ -96,9 +95,6 @@ fn overlap(a: &LockEntry, b: &LockEntry) -> bool {
 }
 
 fn conflicts(held: &LockEntry, wish: &LockEntry) -> bool {
-    if mutant!("two-holders") {
-        return false;
-    }
     overlap(held, wish) && (held.request.exclusive || wish.request.exclusive) && !same_owner(held, wish)
 }
 

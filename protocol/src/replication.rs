@@ -248,7 +248,7 @@ impl Holding {
     pub fn best(members: &[Self], size: usize, min_size: usize) -> Option<usize> {
         let missing = size.saturating_sub(members.len());
         let incomplete = missing + members.iter().filter(|member| !member.is_complete).count();
-        let passes_over = incomplete < min_size && !crate::mutant!("incomplete-copy-is-appointed");
+        let passes_over = incomplete < min_size;
         (0..members.len()).max_by_key(|index| (passes_over && members[*index].is_complete, members[*index]))
     }
 }
