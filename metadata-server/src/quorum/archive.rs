@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use zab::{Entry, Zxid, mutant};
+use zab::{Entry, Zxid};
 
 use super::files::{Directory, read_all};
 use super::log_store::{segment_name, segment_number};
@@ -93,9 +93,7 @@ impl Archive {
         self.refresh();
         let Some(ends) = self.epoch_ends(after.epoch, upto) else { return Vec::new() };
         let successor = |last: Zxid| match ends.get(&last.epoch)? {
-            end if last < *end || mutant!("archive-serves-cut-entries") => {
-                Some(Zxid::new(last.epoch, last.counter + 1))
-            }
+            end if last < *end => Some(Zxid::new(last.epoch, last.counter + 1)),
             _ => ends.range((Excluded(last.epoch), Unbounded)).next().map(|(epoch, _)| Zxid::new(*epoch, 1)),
         };
         let Some(first) = successor(after) else { return Vec::new() };

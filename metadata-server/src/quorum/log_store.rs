@@ -18,7 +18,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use zab::{Entry, Zxid, mutant};
+use zab::{Entry, Zxid};
 
 use super::archive::{Extent, Retention, begins_after};
 use super::error::{LogDamaged, StorageError};
@@ -331,7 +331,7 @@ impl LogStore {
     pub fn append(&mut self, entries: &[Entry]) -> Result<(), StorageError> {
         self.guarded(|log| {
             for entry in entries {
-                if !entry.zxid.follows(log.staged_last) && !mutant!("log-with-holes") {
+                if !entry.zxid.follows(log.staged_last) {
                     return Err(StorageError::NotContiguous { last: log.staged_last, zxid: entry.zxid });
                 }
                 log.staged.append(entry);
@@ -501,9 +501,7 @@ impl LogStore {
         let name = segment_name(current.generation, current.number);
         let bytes = self.staged.seal(header);
         self.file.write_at(self.offset, bytes).map_err(StorageError::io("write to", &name))?;
-        let synced = if mutant!("no-fsync") { Ok(()) } else { self.file.sync() };
-        let synced = if mutant!("failed-fsync-ignored") { Ok(()) } else { synced };
-        synced.map_err(StorageError::io("sync", &name))?;
+        self.file.sync().map_err(StorageError::io("sync", &name))?;
         self.offset += bytes.len() as u64;
         self.sequence += 1;
         self.durable_last = self.staged_last;

@@ -22,7 +22,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
-use zab::mutant;
 
 /// Changes by key; `None` deletes.
 pub type Writes = BTreeMap<Key, Option<Bytes>>;
@@ -192,12 +191,7 @@ impl<D: Disk + ?Sized> Layers<D> {
     /// As [`Self::freeze`], without a copy.
     pub(super) fn freeze_rows(&mut self) -> Arc<Changes> {
         assert!(self.frozen.is_none(), "one checkpoint at a time");
-        let mut frozen = std::mem::take(&mut self.committed);
-        if mutant!("checkpoint-holds-speculation") {
-            for (key, (_, value)) in self.speculative.iter() {
-                frozen.insert(RowKey::new(key), value.clone());
-            }
-        }
+        let frozen = std::mem::take(&mut self.committed);
         self.committed_bytes = 0;
         self.frozen.insert(Arc::new(frozen)).clone()
     }

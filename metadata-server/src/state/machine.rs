@@ -22,7 +22,6 @@ use protocol::{DataServerId, MapEpoch, PgId, PoolId, SessionId, Timestamp};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, LazyLock};
-use zab::mutant;
 
 /// Seconds that one leader's clock may be ahead of the next one's before the first is taken for wrong.
 pub(crate) const AHEAD_MAX_S: i64 = 24 * 3600;
@@ -279,7 +278,7 @@ impl<D: Disk + ?Sized> Machine<D> {
         decide: impl FnOnce(&mut Prep<'_>) -> Result<T, PrepError>,
     ) -> Result<Result<(Txn, T), Refusal>, Box<Paused>> {
         let view = self.layers.proposed();
-        let next = if mutant!("time-goes-back") { clock } else { self.time(clock) };
+        let next = self.time(clock);
         let mut prep = Prep::new(&view, &self.open, self.proposed.0 + 1, next);
         prep.begin_slice(paused, self.work(), rows);
         Ok(match decide(&mut prep) {
@@ -428,11 +427,7 @@ impl<D: Disk + ?Sized> Machine<D> {
     /// Starts a checkpoint: what to write, ending exactly at the current progress.
     pub fn freeze(&mut self) -> (Arc<Writes>, Progress) {
         self.close_layer();
-        let mut writes = self.layers.freeze();
-        if mutant!("checkpoint-without-sessions") {
-            Arc::make_mut(&mut writes).retain(|key, _| key.first() != Some(&key::SESSION));
-        }
-        (writes, self.progress)
+        (self.layers.freeze(), self.progress)
     }
 
     /// Whether a checkpoint is under way.

@@ -5,7 +5,6 @@ use protocol::attr::TRUNCATIONS_MAX;
 use protocol::meta::ClientInfo;
 use protocol::{Attr, DataServerId, FileKind, InodeId, PoolId, SessionId, Timestamp, Truncation};
 use serde::{Deserialize, Deserializer, Serialize};
-use zab::mutant;
 
 /// Version of everything in this file and in [`crate::state::key`]. A server refuses a newer one. 2: the system table may have a
 /// generation, which one that knows version 1 would not heed. 3: files may have another chunk size than their pool, and the
@@ -89,7 +88,7 @@ impl Inode {
     /// truncation must wait for the sweep.
     pub fn truncate(&mut self, seq: u64, size: u64) -> bool {
         if size < self.attr.size {
-            self.truncations.retain(|t| t.size < size && !mutant!("only-the-last-truncation"));
+            self.truncations.retain(|t| t.size < size);
             if self.truncations.len() >= TRUNCATIONS_MAX {
                 return false;
             }

@@ -8,7 +8,6 @@ use super::layers::{Disk, StoreError};
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use zab::mutant;
 
 /// No key is as large.
 const END: &[u8] = &[0xff];
@@ -115,8 +114,8 @@ impl Sender {
         let piece = Piece::read(disk, &self.next, &self.differs_until, self.piece_bytes)?;
         self.next.clone_from(&piece.to);
         self.rows += piece.rows.len() as u64;
-        let is_same = |digest| digest == piece.digest() || mutant!("transfer-trusts-the-receiver");
-        Ok((!digest.is_some_and(|digest| piece.to == self.differs_until && is_same(digest))).then_some(piece))
+        Ok((!digest.is_some_and(|digest| piece.to == self.differs_until && digest == piece.digest()))
+            .then_some(piece))
     }
 }
 
