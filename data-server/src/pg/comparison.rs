@@ -13,9 +13,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use protocol::InodeId;
 use protocol::crc32c::crc32c;
 use protocol::replication::{Cursor, GroupObject, ObjectSummary, Push, Unit};
-use protocol::{InodeId, mutant};
 
 use super::copy::LocalCopy;
 use super::types::{Context, Tick};
@@ -113,7 +113,7 @@ impl Comparison {
                 break;
             }
             run = Some(Run { count, push: keeping(object, after, summary) });
-            if has_strays && !mutant!("strays-among-equal-objects-stay") {
+            if has_strays {
                 break;
             }
             (after, next) = (Cursor::At(object), super::verify::next(copy, cx, Cursor::At(object))?);
@@ -128,12 +128,8 @@ fn are_equal(
     object: GroupObject,
     theirs: &ObjectSummary,
 ) -> Result<bool, StoreError> {
-    let is_same = |ours: ObjectSummary| match mutant!("equal-versions-are-equal-objects") {
-        true => ours.version == theirs.version,
-        false => ours == *theirs,
-    };
     // Sending an object with lost blocks asks the member for them.
-    Ok(!copy.lost.may_include(object) && summary(copy, cx, object)?.is_some_and(is_same))
+    Ok(!copy.lost.may_include(object) && summary(copy, cx, object)?.is_some_and(|ours| ours == *theirs))
 }
 
 fn summary(

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use protocol::data::DataError;
 use protocol::data_call::{STAMP_FLOORS, stamp_floor_key};
-use protocol::{InodeId, MapEpoch, SessionId, mutant};
+use protocol::{InodeId, MapEpoch, SessionId};
 
 /// What a cluster map says about fenced sessions.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ impl Fences {
     /// Of a map that remembers at most `max` fenced sessions and forgets the oldest first.
     pub fn new(mut blocked: BTreeMap<SessionId, MapEpoch>, sessions_from: SessionId, max: usize) -> Self {
         let stamp_floors = blocked.split_off(&STAMP_FLOORS);
-        let is_full = blocked.len() >= max && !mutant!("forgotten-fences-do-not-count");
+        let is_full = blocked.len() >= max;
         let complete_from = blocked.values().min().copied().filter(|_| is_full).unwrap_or_default();
         Self { blocked, sessions_from, complete_from, stamp_floors }
     }

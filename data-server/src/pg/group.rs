@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use protocol::DataServerId;
 use protocol::data::{DataError, DataReply};
 use protocol::failover::UNRESPONSIVE_MS;
 use protocol::map::PgConfig;
 use protocol::replication::{GroupObject, PeerMessage, Position, Unit};
-use protocol::{DataServerId, mutant};
 
 use super::copy::{How, LocalCopy};
 use super::lost::Payloads;
@@ -50,7 +50,7 @@ impl Group {
     }
 
     pub(super) fn has_primary_lease(&self, cx: &Context<'_>) -> bool {
-        cx.now < self.primary_lease_until || mutant!("primary-outlives-its-primary-lease")
+        cx.now < self.primary_lease_until
     }
 
     /// For how long a replaced primary may go on answering by itself.

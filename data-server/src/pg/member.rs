@@ -7,7 +7,7 @@ use bytes::Bytes;
 use protocol::replication::{
     Cursor, Fill, GroupObject, LogEntry, LogOp, PeerMessage, Position, Push, Room, Run, StreamBody, Unit,
 };
-use protocol::{DataServerId, InodeId, mutant};
+use protocol::{DataServerId, InodeId};
 
 use super::comparison;
 use super::copy::{OpBytes, Reached, Tail, split_tail};
@@ -137,8 +137,6 @@ impl MemberRole {
             .link
             .as_ref()
             .is_some_and(|link| link.primary == from && link.number == number && link.next == index);
-        let in_order = self.link.as_ref().is_some_and(|link| link.number == number && link.next <= index);
-        let current = current || (in_order && mutant!("gaps-in-the-stream"));
         if !current {
             self.refuse(g, from, number);
             return Taken::Done;
@@ -298,8 +296,6 @@ impl MemberRole {
             // What was to be read may be elsewhere now.
             self.reading = None;
         }
-        let blocked = entry.request.is_some_and(|request| g.view.fences.names(request.session));
-        let apply = apply && !(blocked && mutant!("members-judge-fencing"));
         let bytes = apply.then_some(OpBytes { bytes: payload, crc });
         self.execute_ordered(g, cx, vec![(entry, bytes)])
     }
@@ -379,9 +375,6 @@ impl MemberRole {
                 &lost,
             )?;
         }
-        if push.first && push.advances_cursor && mutant!("fill-cursor-runs-ahead") {
-            self.change_fill(g, cx, Vec::new(), |fill| fill.cursor = Cursor::At(push.object))?;
-        }
         let Some(last) = push.last else {
             g.copy.submit(cx, ops, true)?;
             // From the first piece on operations are executed on the object again.
@@ -441,9 +434,7 @@ impl MemberRole {
             // Of an object that is incomplete the bytes may be gone already. The new primary lacks them too: nobody was told
             // that they are written.
             let is_whole = |entry: &LogEntry| match entry.op.unit() {
-                Unit::Object(object) => {
-                    !is_copied_later(&g.copy.fill, object) || mutant!("tail-of-incomplete-objects")
-                }
+                Unit::Object(object) => !is_copied_later(&g.copy.fill, object),
                 Unit::Inode(_) | Unit::Group => true,
             };
             let good = |(entry, _): &&(LogEntry, u32)| {
@@ -590,9 +581,7 @@ fn room(g: &Group, cx: &Context<'_>) -> Room {
 /// The object of an operation that came without its bytes.
 fn skipped_object((entry, bytes): &(LogEntry, Option<OpBytes>)) -> Option<GroupObject> {
     match entry.op.unit() {
-        Unit::Object(object) if bytes.is_none() && !mutant!("skipped-operations-leave-no-mark") => {
-            Some(object)
-        }
+        Unit::Object(object) if bytes.is_none() => Some(object),
         _ => None,
     }
 }

@@ -62,7 +62,7 @@ use protocol::failover::Reinstatement;
 use protocol::mask::WriteMask;
 use protocol::meta::PgReport;
 use protocol::replication::{Holding, PeerMessage, Position};
-use protocol::{DataServerId, PgId, mutant};
+use protocol::{DataServerId, PgId};
 
 pub(crate) use copy::PROBE_KEY;
 pub use copy::stored_groups;
@@ -541,7 +541,7 @@ impl Replica {
     pub fn scrub_due(&self, unix_s: u64, light_s: u64, deep_s: u64) -> Option<(u64, bool)> {
         let Role::Primary(primary) = &self.role else { return None };
         let record = &self.group.copy.scrub;
-        if !primary.is_active() || !(primary.may_compare() || mutant!("scrub-waits-for-a-dead-member")) {
+        if !primary.is_active() || !primary.may_compare() {
             return None;
         }
         if let Some(run) = record.run {
@@ -581,7 +581,7 @@ impl Replica {
                 if config.version > self.group.version() {
                     self.group.view.config = config;
                     self.adopt(cx);
-                } else if config.version < self.group.version() && !mutant!("older-configuration-is-obeyed") {
+                } else if config.version < self.group.version() {
                     return self.refuse(from, link);
                 }
                 let leads = self.group.config().primary == Some(from);
@@ -594,7 +594,7 @@ impl Replica {
                 }
             }
             PeerMessage::Stream { version, link, index, committed, body } => {
-                let current = version == self.group.version() || mutant!("older-configuration-is-obeyed");
+                let current = version == self.group.version();
                 match &mut self.role {
                     Role::Member(member) if current => {
                         let group = &mut self.group;
@@ -648,9 +648,7 @@ impl Replica {
         self.role = match old {
             Role::Primary(mut primary) if leads => {
                 if !primary.handle_config(&mut self.group, cx) {
-                    if !mutant!("replaced-primary-answers-nobody") {
-                        primary.resign(&mut self.group);
-                    }
+                    primary.resign(&mut self.group);
                     let since = primary.since();
                     primary = Box::new(Primary::new(&mut self.group, cx));
                     primary.keep_since(since);
@@ -658,9 +656,7 @@ impl Replica {
                 Role::Primary(primary)
             }
             old => {
-                if let Role::Primary(mut primary) = old
-                    && !mutant!("replaced-primary-answers-nobody")
-                {
+                if let Role::Primary(mut primary) = old {
                     primary.resign(&mut self.group);
                 }
                 if leads {
@@ -681,7 +677,6 @@ impl Replica {
         // What is newer than the configuration is of a cluster that knew more than this one.
         let is_known = self.group.copy.head().version <= config.version;
         let stray = config.member(self.group.me.server).is_none() && held_elsewhere && is_known;
-        let stray = stray || (!self.is_active() && held_elsewhere && mutant!("members-give-their-copy-up"));
         self.stray_since = self.stray_since.or(Some(cx.now)).filter(|_| stray);
         self.has_been_member |= config.member(self.group.me.server).is_some();
         // A server that has started again is no member for a moment, and goes on with what it has if it is called back.
@@ -689,7 +684,7 @@ impl Replica {
             self.group.copy.fill.is_some() || self.group.copy.exists() && !self.has_been_member;
         let is_recent =
             self.stray_since.is_some_and(|since| cx.now.since(since) < self.group.settings.grace_ms);
-        let stray = stray && !(is_recent && may_be_called && !mutant!("partial-copy-goes-at-once"));
+        let stray = stray && !(is_recent && may_be_called);
         if self.removed || self.is_paused() || self.group.stalled || !(stray || self.orphaned) {
             return;
         }

@@ -7,10 +7,10 @@
 //! ([`ReadFloor`]) or hears from the metadata leader meanwhile is newer.
 
 use bytes::Bytes;
+use protocol::Truncation;
 use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataReply, DataRequest, IO_MAX, ObjectContext, Placement, ReadFloor};
 use protocol::replication::{GroupObject, Position, Unit};
-use protocol::{Truncation, mutant};
 
 use super::group::{Group, touches};
 use super::member::MemberRole;
@@ -46,7 +46,6 @@ pub(super) fn look(
     let (end, changed) = extent(g, cx, context)?;
     let length = u64::from(length).min(end.saturating_sub(u64::from(offset)));
     let key = g.copy.key(object(context));
-    let changed = if mutant!("changes-are-not-told-apart") { 1 } else { changed };
     let (offset, length) = (u64::from(offset), length as usize);
     if near
         && let Some(Placed { placement, sums }) =
@@ -122,18 +121,14 @@ impl MemberRole {
     ) -> bool {
         let config = g.config();
         let me = config.in_sync_member(g.me.server).filter(|member| g.me.is(member));
-        let certain = me.is_some_and(|me| !me.uncertain || mutant!("uncertain-member-answers-reads"));
-        let lives = cx.leased() || mutant!("member-outlives-its-session");
-        let active = config.activated || mutant!("member-answers-in-an-inactive-configuration");
-        let whole =
-            (g.copy.fill.is_none() && !self.lacks_objects()) || mutant!("incomplete-member-answers-reads");
-        let knows = g.view.epoch >= floor.known || mutant!("member-ignores-the-known-revision");
+        let certain = me.is_some_and(|me| !me.uncertain);
+        let whole = g.copy.fill.is_none() && !self.lacks_objects();
+        let knows = g.view.epoch >= floor.known;
         let reaches = g.version() >= floor.at.version && g.copy.head().sequence >= floor.at.sequence;
-        let reaches = reaches || mutant!("member-ignores-the-carried-sequence");
         let undivided = g.copy.pg_num == config.pg_num && !names_other_extent(g, body);
         certain
-            && lives
-            && active
+            && cx.leased()
+            && config.activated
             && whole
             && knows
             && reaches
@@ -145,13 +140,8 @@ impl MemberRole {
 
     /// Whether no operation here on the unit can still be lost.
     fn is_committed(&self, g: &Group, unit: Unit) -> bool {
-        if mutant!("member-shows-what-may-be-lost") {
-            return true;
-        }
         let log = &g.copy.log;
-        let skipped = !g.config().activated && mutant!("member-answers-in-an-inactive-configuration");
-        let committed = self.committed().or(skipped.then(|| log.head().sequence));
-        committed.is_some_and(|upto| {
+        self.committed().is_some_and(|upto| {
             upto >= log.floor().sequence && !log.after(upto).any(|entry| touches(entry.op.unit(), unit))
         })
     }
@@ -167,8 +157,6 @@ pub(super) fn check_fresh(
 ) -> Result<u64, DataError> {
     let newest = truncation::newest(truncations);
     let known = info.map_or(0, |info| info.truncate_seq).max(g.copy.table.floor(object.inode));
-    let known =
-        if mutant!("late-write-below-the-floor") { info.map_or(0, |i| i.truncate_seq) } else { known };
     if newest < known { Err(DataError::StaleTruncation { known }) } else { Ok(newest) }
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use protocol::replication::{LogEntry, LogOp, Position, SessionImage, TableImage};
-use protocol::{InodeId, RequestId, SessionId, mutant};
+use protocol::{InodeId, RequestId, SessionId};
 
 /// Sessions remembered; the one that was silent in this group for longest goes first.
 pub(super) const SESSIONS_MAX: usize = 2048;
@@ -47,9 +47,7 @@ impl Table {
         let Some(session) = self.sessions.get(&request.session.0) else { return Seen::New };
         match session.done.get(&request.sequence) {
             Some((allocated, at)) => Seen::Ordered { allocated: *allocated, at: *at },
-            None if request.sequence < session.low_water && !mutant!("low-water-mark-ignored") => {
-                Seen::Superseded
-            }
+            None if request.sequence < session.low_water => Seen::Superseded,
             None => Seen::New,
         }
     }

@@ -4,7 +4,6 @@ use protocol::crc32c::crc32c;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use protocol::mutant;
 
 use super::{
     extents::ExtentFiles,
@@ -82,10 +81,6 @@ impl Contents<'_> {
             Some(recent) => bytes.copy_from_slice(&recent),
             None => self.extents.read(physical, &mut bytes).map_err(BlockError::Io)?,
         }
-        if crc32c(&bytes) == crc || mutant!("merge-not-verified") {
-            Ok(bytes)
-        } else {
-            Err(BlockError::Mismatch)
-        }
+        if crc32c(&bytes) == crc { Ok(bytes) } else { Err(BlockError::Mismatch) }
     }
 }

@@ -9,7 +9,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use protocol::mutant;
 use tokio::sync::watch;
 
 use super::{
@@ -364,13 +363,6 @@ impl Core {
         let blocks = |runs: &[super::object::Run]| runs.iter().map(|r| i64::from(r.len)).sum::<i64>();
         let allocated_delta = (blocks(&layer.allocated) - blocks(&layer.freed)) * BLOCK_BYTES as i64;
         state.last_seq = seq;
-        if mutant!("written-before-the-write") {
-            state.written = seq;
-            self.publish(state);
-        }
-        if mutant!("extents-freed-at-once") {
-            layer.freed.iter().for_each(|run| state.alloc.release(*run));
-        }
         state.active.absorb(layer);
         for (start, bytes) in &writes {
             state.in_flight_bytes += bytes.len();
@@ -495,10 +487,9 @@ impl Core {
             return Ok(());
         }
         drop(state);
-        let contents = if mutant!("fsync-without-contents") { Ok(()) } else { self.extents.sync() };
-        let journal = if mutant!("fsync-without-journal") { Ok(()) } else { self.journal_file.sync() };
+        let contents = self.extents.sync();
+        let journal = self.journal_file.sync();
         let result = contents.and(journal);
-        let result = if mutant!("failed-data-fsync-ignored") { Ok(()) } else { result };
         let mut state = self.state();
         match result {
             Ok(()) => {
@@ -557,10 +548,6 @@ impl Core {
             self.write_signal.notify_one();
         }
         let layer = Arc::new(std::mem::take(&mut state.active));
-        if mutant!("journal-freed-before-the-checkpoint") {
-            let segment = state.journal.segment();
-            state.journal.release_before(segment);
-        }
         state.frozen = Some(Arc::clone(&layer));
         state.frozen_seq = seq;
         let segment = state.journal.segment();
@@ -570,7 +557,7 @@ impl Core {
 
     /// Makes a frozen layer part of the index.
     pub(super) fn thaw(&self, Frozen { layer, record }: Frozen) -> Result<(), StoreError> {
-        let synced = if mutant!("checkpoint-before-the-journal") { Ok(()) } else { self.sync_to(record.seq) };
+        let synced = self.sync_to(record.seq);
         let result = synced.and_then(|()| write_blocks(&self.extents, &layer)).and_then(|()| {
             // What another thread could not write or sync meanwhile may be of this layer.
             self.state().check()?;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use protocol::{data::PlacedPart, mutant};
+use protocol::data::PlacedPart;
 
 use super::{
     disk::{Disk, DiskFile},
@@ -297,12 +297,7 @@ impl ExtentFiles {
             // Everything is on its way before the first is waited for: the disk has its own order.
             let files = numbers.iter().map(|number| self.write_file(*number, blocks));
             let files: Vec<_> = files.collect::<io::Result<_>>()?;
-            if mutant!("checkpoint-takes-others-files") {
-                locked(&self.unsynced).files.extend(numbers);
-                self.sync()?;
-            } else if !mutant!("checkpoint-before-its-blocks") {
-                files.iter().try_for_each(|file| file.sync())?;
-            }
+            files.iter().try_for_each(|file| file.sync())?;
         }
         Ok(())
     }

@@ -16,7 +16,6 @@ use std::{
 use bytes::Bytes;
 use checked_file::CheckedFile;
 use checked_file::split::{Reader, SplitTable};
-use protocol::mutant;
 use redb::{
     Builder, Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition,
     WriteTransaction,
@@ -283,7 +282,6 @@ fn commit_bitmap(txn: &WriteTransaction, allocated: &[Run], freed: &[Run]) -> Re
     let mut rows: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
     // Freeing after allocating: a block that was both is free.
     for (runs, set) in [(allocated, true), (freed, false)] {
-        let runs = if set && mutant!("bitmap-forgets-allocations") { &[] } else { runs };
         for (word, mask) in runs.iter().flat_map(Run::words) {
             let number = word * 64 / ROW_BLOCKS;
             let row = match rows.entry(number) {

@@ -13,7 +13,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use protocol::mutant;
 use redb::StorageBackend;
 
 use super::{disk::DiskFile, extents::locked};
@@ -66,9 +65,6 @@ impl IndexFile {
             tracing::error!(
                 "The disk has no space for the chunk store's index ({error}): the store takes no more data until there is some."
             );
-        }
-        if mutant!("index-goes-without-space") {
-            self.has_space.store(true, Ordering::Release);
         }
     }
 }

@@ -10,7 +10,6 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use protocol::crc32c::{crc32c, crc32c_append};
-use protocol::mutant;
 
 use super::{
     disk::DiskFile,
@@ -270,9 +269,7 @@ pub(super) fn scan(
     }
     let unsynced = written.into_iter().filter(|(last, _)| *last > scan.durable);
     scan.unsynced = unsynced.map(|(_, write)| write).collect();
-    if !mutant!("damaged-frame-is-a-torn-tail") {
-        scan.is_torn = refuse_damage(file, segment_bytes, segments, &from, expected)?;
-    }
+    scan.is_torn = refuse_damage(file, segment_bytes, segments, &from, expected)?;
     Ok(scan)
 }
 
@@ -298,9 +295,7 @@ fn refuse_damage(
             return Err(damaged());
         }
         for at in (0..bytes.len()).step_by(ALIGN) {
-            if frame_at(&bytes, at, from).is_some_and(|(frame, durable, _)| {
-                durable >= expected || (frame.seq > expected && mutant!("torn-frame-is-damage"))
-            }) {
+            if frame_at(&bytes, at, from).is_some_and(|(_, durable, _)| durable >= expected) {
                 return Err(damaged());
             }
             is_torn |= header_at(&bytes, at, from).is_some_and(|header| le_u64(header, 8) >= expected);
@@ -328,8 +323,7 @@ fn segment_header(bytes: &[u8], from: &ScanFrom, segment: u64) -> Option<(u64, u
 /// What looks like the header of a frame of this writer.
 fn header_at<'a>(bytes: &'a [u8], at: usize, from: &ScanFrom) -> Option<&'a [u8]> {
     let header = bytes.get(at..at + FRAME_HEADER_BYTES)?;
-    let is_old = le_u64(header, 24) != from.writer && !mutant!("frames-of-the-dead-replayed");
-    (le_u32(header, 0) == FRAME_MAGIC && !is_old).then_some(header)
+    (le_u32(header, 0) == FRAME_MAGIC && le_u64(header, 24) == from.writer).then_some(header)
 }
 
 /// The valid frame at `at`, its durable mark and its padded length.
@@ -339,7 +333,7 @@ fn frame_at(bytes: &Bytes, at: usize, from: &ScanFrom) -> Option<(Frame, u64, us
     let body_at = at + FRAME_HEADER_BYTES;
     let body = bytes.get(body_at..body_at.checked_add(len)?)?;
     let is_torn = le_u32(header, 32) != frame_crc(&header[..32], &from.uuid, body);
-    if is_torn && !mutant!("torn-frame-replayed") {
+    if is_torn {
         return None;
     }
     let frame = Frame { seq: le_u64(header, 8), body: bytes.slice(body_at..body_at + len) };

@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use protocol::crc32c::{crc32c, crc32c_append, crc32c_of_blocks};
-use protocol::mutant;
 
 use super::{
     alloc::Allocator,
@@ -54,11 +53,7 @@ pub(super) fn prepare(
     extents: &ExtentFiles,
     limits: Limits,
 ) -> Result<Prepared, StoreError> {
-    let limit = if transaction.use_reserve || mutant!("reserve-for-everybody") {
-        limits.capacity_blocks
-    } else {
-        limits.full_blocks
-    };
+    let limit = if transaction.use_reserve { limits.capacity_blocks } else { limits.full_blocks };
     let mut preparer = Preparer {
         stage: Stage::new(below),
         contents,
@@ -73,10 +68,7 @@ pub(super) fn prepare(
     let prepared = transaction.ops.iter().try_for_each(|op| preparer.op(op));
     if let Err(error) = prepared.and_then(|()| lost.iter().try_for_each(|lost| preparer.lose(*lost))) {
         let Preparer { alloc, taken, .. } = preparer;
-        taken
-            .into_iter()
-            .filter(|_| !mutant!("refused-write-keeps-its-space"))
-            .for_each(|run| alloc.release(run));
+        taken.into_iter().for_each(|run| alloc.release(run));
         return Err(error);
     }
     let Preparer { stage, changes, writes, .. } = preparer;
@@ -106,7 +98,7 @@ impl<'a> Verified<'a> {
         let before = if start > 0 { crc32c(&bytes[..start]) } else { 0 };
         let (crcs, so_far) = crc32c_of_blocks(before, &bytes[start..end]);
         let actual = if end < bytes.len() { crc32c_append(so_far, &bytes[end..]) } else { so_far };
-        if actual != expected && !mutant!("ingest-not-verified") {
+        if actual != expected {
             return Err(StoreError::BadChecksum { key, expected, actual });
         }
         Ok(Self { offset, bytes, whole: start..end, crcs })
@@ -302,7 +294,7 @@ impl Preparer<'_> {
         let block = (offset / BLOCK) as u32;
         let within = (offset % BLOCK) as usize;
         let valid = old.size.saturating_sub(u64::from(block) * BLOCK).min(BLOCK) as usize;
-        let covered = (within == 0 && bytes.len() >= valid) || mutant!("partial-block-forgets-the-rest");
+        let covered = within == 0 && bytes.len() >= valid;
         let mut merged = if covered { vec![0; BLOCK_BYTES] } else { self.old_block(key, old, block)? };
         merged[within..within + bytes.len()].copy_from_slice(bytes);
         Ok(Bytes::from(merged))
@@ -310,9 +302,7 @@ impl Preparer<'_> {
 
     fn old_block(&mut self, key: ObjectKey, old: &Object, block: u32) -> Result<Vec<u8>, StoreError> {
         let Some(physical) = old.physical(block) else { return Ok(vec![0; BLOCK_BYTES]) };
-        if let Some(bytes) = self.stage.layer.blocks.get(&physical)
-            && !mutant!("merge-from-a-stale-base")
-        {
+        if let Some(bytes) = self.stage.layer.blocks.get(&physical) {
             return Ok(bytes.to_vec());
         }
         // Contents that an earlier operation of this transaction sends to the extents.

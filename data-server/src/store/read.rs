@@ -10,7 +10,6 @@ use std::{
 
 use bytes::Bytes;
 use protocol::data::{PLACED_BLOCK_BYTES, PLACED_PARTS_MAX, PlacedPart, Placement};
-use protocol::mutant;
 
 use super::{
     contents::BlockError,
@@ -337,7 +336,7 @@ impl Snapshot {
                 // Find the sector that cannot be read.
                 extents.read(start + index as u64, bytes).map_err(|e| (block, BlockError::Io(e)))?;
             }
-            if crc32c(bytes) != self.object.crc(block) && !mutant!("read-not-verified") {
+            if crc32c(bytes) != self.object.crc(block) {
                 return Err((block, BlockError::Mismatch));
             }
         }

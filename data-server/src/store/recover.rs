@@ -7,8 +7,6 @@
 use protocol::crc32c::crc32c;
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use protocol::mutant;
-
 use super::{
     alloc::Allocator,
     config::StoreConfig,
@@ -39,9 +37,7 @@ pub(super) fn open(disk: &Arc<dyn Disk>, config: StoreConfig) -> Result<Opened, 
     if !disk.lock().map_err(|e| StoreError::io("lock the directory", &e))? {
         return Err(StoreError::Refused("another process uses the directory: stop it first".to_string()));
     }
-    if !mutant!("damaged-index-is-opened-again")
-        && disk.open(index::DAMAGED_NAME, false).map_err(|e| StoreError::io("look for damage", &e))?.is_some()
-    {
+    if disk.open(index::DAMAGED_NAME, false).map_err(|e| StoreError::io("look for damage", &e))?.is_some() {
         return Err(StoreError::Damaged(format!(
             "a part of its index rotted: rebuild this server. If no other server has its data, remove the file {} and start it, \
              to copy what can be read",
@@ -80,8 +76,8 @@ fn recover(
     superblock.update(|s| {
         s.incarnation += 1;
         // Also after a mere kill, if the disk has lost or spoilt contents: what was cut may have been acknowledged.
-        s.failed |= recovered.was_cut && !mutant!("cut-journal-passes-for-whole");
-        s.clean &= mutant!("unclean-stop-forgotten");
+        s.failed |= recovered.was_cut;
+        s.clean = false;
     })?;
     let current = &superblock.current;
     let start = files.settle(current, recovered, &**disk, &config)?;
@@ -192,9 +188,7 @@ impl Files {
         }
         let (len, unsynced_blocks) = self.trustworthy(&records, durable);
         let was_cut = is_torn || len < records.len();
-        if !mutant!("record-without-its-contents") {
-            records.truncate(len);
-        }
+        records.truncate(len);
         let last_seq = records.last().map_or(seq, |(seq, _)| *seq);
         let base = self.index.base()?;
         let mut layer = Layer::default();

@@ -6,8 +6,6 @@
 
 use std::io;
 
-use protocol::mutant;
-
 use super::alloc::Allocator;
 use super::core::Core;
 use super::extents::{ExtentFiles, locked};
@@ -98,8 +96,7 @@ impl Core {
             lacks.next_multiple_of(granule_bytes),
             extents.file_bytes,
         );
-        let count =
-            if mutant!("free-space-is-kept") { 0 } else { (bytes / granule_bytes).min(RETURNED_AT_ONCE) };
+        let count = (bytes / granule_bytes).min(RETURNED_AT_ONCE);
         let starts =
             (0..state.alloc.total_blocks() / u64::from(len)).rev().map(|number| number * u64::from(len));
         let granules = starts.map(|start| Run { start, len }).filter(|granule| state.alloc.is_free(*granule));

@@ -5,7 +5,6 @@
 //! refused instead of being overwritten.
 
 use protocol::crc32c::crc32c;
-use protocol::mutant;
 use std::{io, sync::Arc};
 
 use super::{
@@ -86,7 +85,7 @@ impl SuperblockFile {
         let Some(mut current) = valid.into_iter().max_by_key(|found| found.generation) else {
             return Ok(None);
         };
-        if is_alone && !current.creating && !mutant!("older-superblock-is-believed") {
+        if is_alone && !current.creating {
             (current.clean, current.failed) = (false, true);
             current.incarnation += 1;
         }

@@ -1,6 +1,5 @@
 //! The beginning, marker and end of a copy's backfill.
 
-use protocol::mutant;
 use protocol::replication::{Cursor, Fill, GroupObject, LogEntry, Position, TableImage};
 
 use super::{LocalCopy, LogRecord, encode, fill_key, keep_extent, log_key, table_key};
@@ -28,9 +27,6 @@ impl LocalCopy {
             Op::PutMeta { key: table_key(self.pg), value: encode(table) },
             Op::PutMeta { key: fill_key(self.pg), value: encode(&fill) },
         ];
-        if mutant!("fill-marker-in-memory") {
-            ops.pop();
-        }
         let mut previous_allocated = 0;
         for entry in &log {
             let record = LogRecord { entry: entry.clone(), previous_allocated };
@@ -86,12 +82,10 @@ impl LocalCopy {
         let submitted = self.submit(cx, vec![Op::DeleteMeta { key: fill_key(self.pg) }], true)?;
         self.fill = None;
         let base = self.whole_at.map_or(base, |(_, earlier)| base.min(earlier));
-        self.whole_at = (!mutant!("filled-copy-is-written-at-once")).then_some((submitted.ticket, base));
+        self.whole_at = Some((submitted.ticket, base));
         // What was copied is younger than the operations before it: only a later sync covers it.
-        if !mutant!("filled-copy-is-durable-at-once") {
-            self.reached.durable = self.reached.durable.min(base);
-            self.syncs.clear();
-        }
+        self.reached.durable = self.reached.durable.min(base);
+        self.syncs.clear();
         Ok(())
     }
 }

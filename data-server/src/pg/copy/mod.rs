@@ -26,8 +26,8 @@ mod tail;
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use protocol::PgId;
 use protocol::replication::{Fill, GroupObject, LogEntry, LogOp, Position, ScrubRecord, TableImage, Unit};
-use protocol::{PgId, mutant};
 use serde::{Deserialize, Serialize};
 
 use super::cold::{Ages, RECORDS};
@@ -263,12 +263,8 @@ impl LocalCopy {
     pub(super) fn reached(&self) -> Reached {
         // Both: a fill may begin before the end of the last one is written, and until then that one is what a restart finds.
         let filled = self.fill.as_ref().map(|fill| fill.base.sequence);
-        let unwritten = self
-            .whole_at
-            .map(|(_, base)| base)
-            .filter(|_| filled.is_none() || !mutant!("the-next-fill-hides-the-last"));
-        let cap = filled.into_iter().chain(unwritten).min();
-        let cap = cap.filter(|_| !mutant!("incomplete-copy-acknowledges")).unwrap_or(u64::MAX);
+        let unwritten = self.whole_at.map(|(_, base)| base);
+        let cap = filled.into_iter().chain(unwritten).min().unwrap_or(u64::MAX);
         let Reached { written, durable, processed } = self.reached;
         Reached { written: written.min(cap), durable: durable.min(cap), processed }
     }
@@ -424,13 +420,7 @@ impl LocalCopy {
             from: log_key(self.pg, 0),
             to: log_key(self.pg, first + count as u64),
         });
-        let mut image = self.table.image(self.head());
-        if mutant!("requests-forgotten-with-the-log") {
-            image.sessions.clear();
-        }
-        if mutant!("floors-forgotten-with-the-log") {
-            image.floors.clear();
-        }
+        let image = self.table.image(self.head());
         ops.push(Op::PutMeta { key: table_key(self.pg), value: encode(&image) });
         count
     }

@@ -4,7 +4,7 @@
 //! goes on with the record. So a split counts as executed from its first transaction on.
 
 use protocol::replication::{Fill, GroupObject, Position, ScrubRecord, Unit};
-use protocol::{InodeId, PgId, mutant, split};
+use protocol::{InodeId, PgId, split};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -36,9 +36,6 @@ impl Moving {
 
     /// The split that the group takes part in, as parent or as child.
     pub(super) fn load(pg: PgId, store: &mut dyn PgStore) -> Result<Option<Self>, StoreError> {
-        if mutant!("restart-forgets-a-split") {
-            return Ok(None);
-        }
         let parent = split::parent(pg.seed).map(|seed| PgId { seed, ..pg });
         let of_parent = parent.map(|parent| Self::of_parent(parent, store)).transpose()?.flatten();
         let as_child = of_parent.filter(|moving| moving.child == pg && moving.begins_child);

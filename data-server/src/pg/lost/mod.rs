@@ -10,7 +10,6 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
 use protocol::crc32c::crc32c;
-use protocol::mutant;
 use protocol::replication::{LogOp, Push};
 
 use super::types::Context;
@@ -76,7 +75,7 @@ pub(super) fn decode(
         return Err("a piece that is shorter than it says");
     }
     let (mut list, mut lost) = (payload.split_off(length), Vec::new());
-    if crc32c(&payload) != push.crc && !mutant!("push-not-verified") {
+    if crc32c(&payload) != push.crc {
         return Err("a piece whose bytes do not match their checksum");
     }
     if !list.is_empty() && (list.len() % 8 != 4 || list.get_u32_le() != crc32c(&list)) {

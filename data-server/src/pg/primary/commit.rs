@@ -7,7 +7,6 @@ use protocol::replication::Unit;
 use super::{Phase, Primary};
 use crate::pg::group::Group;
 use crate::pg::types::{Context, Output, RequestToken};
-use protocol::mutant;
 
 /// An ordered operation that not all members have written yet.
 #[derive(Debug)]
@@ -40,21 +39,17 @@ pub(super) struct HeldSync {
 impl Primary {
     /// Whether this server answers clients at all.
     pub(super) fn serves(&self, g: &Group, cx: &Context<'_>) -> bool {
-        self.phase == Phase::Active
-            && g.config().activated
-            && (cx.leased() || mutant!("primary-outlives-its-session"))
+        self.phase == Phase::Active && g.config().activated && cx.leased()
     }
 
     /// Whether enough members count for something to be acknowledged.
     pub(super) fn has_quorum(&self, g: &Group) -> bool {
-        g.config().certain().count() >= g.view.min_size.max(1) || mutant!("writes-below-min-size")
+        g.config().certain().count() >= g.view.min_size.max(1)
     }
 
     /// Whether too few members count, while others would lead with a shorter log if these were lost.
     pub(super) fn may_be_overruled(&self, g: &Group) -> bool {
-        !self.has_quorum(g)
-            && g.config().in_sync.iter().any(|member| member.uncertain)
-            && !mutant!("last-member-shows-what-it-alone-has")
+        !self.has_quorum(g) && g.config().in_sync.iter().any(|member| member.uncertain)
     }
 
     /// Answers whatever became certain. Nothing is answered without a live session: a deposed primary
@@ -70,7 +65,6 @@ impl Primary {
         if self.has_quorum(g) {
             let written = g.copy.reached().written;
             let by_peers = self.peers.values().filter(|peer| peer.needed()).map(|peer| peer.written);
-            let by_peers = by_peers.take(if mutant!("ack-before-all-members") { 1 } else { usize::MAX });
             self.committed = self.committed.max(by_peers.fold(written, u64::min));
             g.payloads.release(self.committed);
         } else if !self.may_be_overruled(g) {
@@ -118,8 +112,6 @@ impl Primary {
         }
         let durable = g.copy.reached().durable.min(self.committed);
         let by_peers = self.peers.values().filter(|peer| peer.needed()).map(|peer| peer.durable);
-        let durable = if mutant!("sync-answered-before-disk") { self.committed } else { durable };
-        let by_peers = by_peers.take(if mutant!("sync-forgets-members") { 0 } else { usize::MAX });
         let durable = by_peers.fold(durable, u64::min);
         for sync in self.syncs.extract_if(.., |sync| sync.upto <= durable) {
             g.copy.synced = g.copy.synced.max(sync.upto);
@@ -129,7 +121,7 @@ impl Primary {
 
     /// Everything up to the present end is to be durable everywhere; then the request is answered so.
     pub(super) fn begin_sync(&mut self, g: &mut Group, token: RequestToken, reply: DataReply) {
-        let upto = if mutant!("sync-covers-nothing") { 0 } else { g.copy.head().sequence };
+        let upto = g.copy.head().sequence;
         if self.syncs.len() >= g.settings.queue_max {
             let response = Err(DataError::Overloaded);
             g.outputs.push_back(Output::Reply { token, response, payload: Bytes::new() });

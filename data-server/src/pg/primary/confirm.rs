@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use protocol::data::DataError;
-use protocol::mutant;
 use protocol::replication::StreamBody;
 
 use super::order::refuse;
@@ -78,7 +77,7 @@ impl Primary {
         }
         let last = self.unconfirmed.last;
         let needed = self.peers.values().filter(|peer| peer.needed()).map(|peer| peer.confirmation.confirmed);
-        let by_members = if mutant!("one-member-confirms-for-all") { needed.max() } else { needed.min() };
+        let by_members = needed.min();
         let confirmed = by_members.filter(|_| !g.has_primary_lease(cx)).unwrap_or(last);
         while let Some((_, request)) =
             self.unconfirmed.requests.pop_front_if(|(number, _)| *number <= confirmed)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::DataError;
 use protocol::replication::{Cursor, GroupObject, Push, StreamBody, Unit};
-use protocol::{DataServerId, InodeId, mutant};
+use protocol::{DataServerId, InodeId};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -45,7 +45,7 @@ enum Step {
 impl Primary {
     /// Sends as much as the windows and the credit allow.
     pub(in crate::pg) fn pump_fills(&mut self, g: &mut Group, cx: &mut Context<'_>) {
-        if self.phase == Phase::Broken && !mutant!("incomplete-copy-fills-others") {
+        if self.phase == Phase::Broken {
             return;
         }
         let (mut damaged, mut healed, mut has_lost) = (Vec::new(), Vec::new(), false);
@@ -109,10 +109,7 @@ impl Primary {
         healed.into_iter().for_each(|object| self.replace_lost(object));
         for (server, object, offset, length) in damaged {
             self.begin_repair(g, cx.now, object, offset, length, None);
-            if self.is_hopeless(object)
-                && !indispensable.contains(&server)
-                && !mutant!("unreadable-object-ends-the-fill")
-            {
+            if self.is_hopeless(object) && !indispensable.contains(&server) {
                 self.fill_later(g, server, object);
             }
         }

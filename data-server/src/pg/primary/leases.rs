@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use protocol::InodeId;
 use protocol::data::LEASE_MS;
 use protocol::replication::{GroupObject, Unit};
-use protocol::{InodeId, mutant};
 
 use crate::pg::types::{Settings, Tick};
 
@@ -31,8 +31,7 @@ pub(super) struct Leases {
 impl Leases {
     /// For a primary that begins to serve now.
     pub(super) fn after_predecessor(now: Tick, settings: &Settings) -> Self {
-        let wait = if mutant!("successor-ignores-read-leases") { 0 } else { LEASE_MS };
-        Self { unknown_until: Tick(now.0 + wait), shared_ms: settings.shared_ms, ..Self::default() }
+        Self { unknown_until: Tick(now.0 + LEASE_MS), shared_ms: settings.shared_ms, ..Self::default() }
     }
 
     /// Promises that the object stays as it is, if that is worth it.
@@ -56,7 +55,7 @@ impl Leases {
             shared_until.insert(object.inode, Tick(now.0 + *shared_ms));
             has_to_wait = true;
         }
-        has_to_wait && !mutant!("read-leases-are-not-kept")
+        has_to_wait
     }
 }
 

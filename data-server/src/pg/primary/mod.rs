@@ -34,12 +34,12 @@ mod versions;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use protocol::DataServerId;
 use protocol::data::{DataError, DataRequest};
 use protocol::map::{Member, PgChange, PgConfig};
 use protocol::mask::WriteMask;
 use protocol::meta::PgReport;
 use protocol::replication::PeerMessage;
-use protocol::{DataServerId, mutant};
 
 use super::comparison;
 use super::group::Group;
@@ -408,7 +408,7 @@ impl Primary {
     fn watch_peers(&mut self, g: &mut Group, cx: &mut Context<'_>) {
         let head = g.copy.head().sequence;
         let Self { peers, last_link, phase, fetching, .. } = self;
-        if g.stalled && !mutant!("busy-primary-blames-its-members") {
+        if g.stalled {
             // What they say is not read before this store has room again.
             peers.values_mut().for_each(|peer| (peer.waiting_since, peer.quiet_since) = (None, None));
             return;
@@ -466,12 +466,6 @@ impl Primary {
             *v == version && *made == change && cx.now.since(*at) < PROPOSE_AGAIN_MS
         });
         if !repeats {
-            if let PgChange::Drop(server) = change
-                && mutant!("removal-counts-before-it-is-committed")
-                && let Some(peer) = self.peers.get_mut(&server)
-            {
-                peer.role = PeerRole::Learner;
-            }
             self.proposal = Some((version, change.clone(), cx.now));
             g.outputs.push_back(Output::Propose { version, change });
         }
@@ -479,7 +473,6 @@ impl Primary {
 
     fn wanted_change(&self, g: &Group, cx: &Context<'_>) -> Option<PgChange> {
         match self.phase {
-            Phase::Broken if mutant!("resignation-forgotten") => return None,
             Phase::Broken => {
                 let others = g.config().deputies(g.me.server).next().is_some();
                 let recovered = if others { None } else { self.recovered(g) };
@@ -492,7 +485,6 @@ impl Primary {
         }
         // An unreachable predecessor may serve reads until its lease has ended for certain.
         let patient = self.phase != Phase::Active && cx.now.since(self.since) < g.predecessor_ms();
-        let patient = patient && !mutant!("predecessor-dropped-while-it-may-serve");
         let is_silent = |peer: &&Peer| {
             peer.waiting_since
                 .is_some_and(|since| cx.now.since(since) >= g.member_timeout_ms(peer.member.server))
@@ -504,9 +496,7 @@ impl Primary {
             return others_reach_them.then_some(PgChange::Resign);
         }
         // One that has to stay keeps nobody from becoming a member, who may be what the group waits for.
-        let goes =
-            |peer: &&&Peer| may_be_dropped(g, peer.member.server) || mutant!("dead-member-holds-up-others");
-        if let Some(peer) = silent.iter().find(goes) {
+        if let Some(peer) = silent.iter().find(|peer| may_be_dropped(g, peer.member.server)) {
             return Some(PgChange::Drop(peer.member.server));
         }
         if self.phase != Phase::Active && !self.divides_first(g) {
@@ -516,12 +506,10 @@ impl Primary {
             // Who is made certain now would not have the child.
             return self.wanted_split(g, cx.now);
         }
-        let caught_up = self.peers.values().find(|peer| {
-            peer.is_whole()
-                && peer
-                    .counting
-                    .is_some_and(|from| peer.durable >= from || mutant!("promotion-before-the-disk"))
-        })?;
+        let caught_up = self
+            .peers
+            .values()
+            .find(|peer| peer.is_whole() && peer.counting.is_some_and(|from| peer.durable >= from))?;
         let member = Member { uncertain: false, ..caught_up.member };
         Some(match caught_up.role {
             PeerRole::Uncertain => PgChange::MakeCertain(member),

@@ -7,7 +7,7 @@ use protocol::crc32c::crc32c;
 use protocol::data::{DataError, DataReply, DataRequest, IO_MAX, ObjectContext};
 use protocol::mask::WriteMask;
 use protocol::replication::{GroupObject, LogEntry, LogOp, Position, Room, StreamBody, Unit};
-use protocol::{InodeId, MapEpoch, RequestId, Truncation, mutant};
+use protocol::{InodeId, MapEpoch, RequestId, Truncation};
 
 use super::cold::{self, Edit, Turn};
 use super::commit::{HeldRead, Pending};
@@ -199,8 +199,7 @@ impl Primary {
                 self.modify(g, cx, (token, false), *id, (context, stamp), (*offset, *length), None, None)
             }
             DataRequest::Sync { written, .. } => {
-                let is_there =
-                    |at: &Position| g.config().holds(*at) || mutant!("lost-writes-pass-for-synced");
+                let is_there = |at: &Position| g.config().holds(*at);
                 if !written.iter().flatten().all(is_there)
                     || written.iter().flatten().filter(|last| g.copy.report_lost_writes(**last)).count() > 0
                 {
@@ -295,7 +294,6 @@ impl Primary {
         let is_doubtful = self.committed < self.inherited
             && g.copy.log.units_after(self.committed).any(|changed| touches(changed, unit));
         let until = if is_doubtful { until.max(self.inherited) } else { until };
-        let until = if mutant!("read-sees-what-may-be-lost") { 0 } else { until };
         if until <= self.committed {
             g.answer(token, reply, payload);
         } else if self.reads.len() >= g.settings.queue_max {
@@ -324,13 +322,9 @@ impl Primary {
             let why = format!("{length} bytes at {offset} do not fit into a chunk of {}", context.chunk_size);
             return Err(DataError::Malformed(why).into());
         }
-        let judgement = g.view.fences.judge(request.session, context.fence);
-        if !mutant!("fence-not-judged") {
-            judgement?;
-        }
+        g.view.fences.judge(request.session, context.fence)?;
         match g.copy.table.seen(request) {
             Seen::New => {}
-            Seen::Ordered { .. } if mutant!("repetition-is-executed-again") => {}
             Seen::Superseded => return Err(DataError::Superseded.into()),
             Seen::Ordered { allocated, at } => {
                 let (object, payload) = (read::object(context), bytes.unwrap_or_default().bytes);
@@ -464,9 +458,7 @@ impl Primary {
             Unit::Inode(_) | Unit::Group => DataReply::Trimmed { allocated: entry.allocated },
         };
         let (bytes, mut tokens) = (data.bytes.len(), Vec::new());
-        if let (LogOp::Trim { .. }, Some(token)) = (&entry.op, token)
-            && !mutant!("trim-answered-before-disk")
-        {
+        if let (LogOp::Trim { .. }, Some(token)) = (&entry.op, token) {
             // The metadata cluster forgets the truncations then: after a loss of power nobody would cut again.
             self.begin_sync(g, token, reply.clone());
         } else {
@@ -494,7 +486,7 @@ impl Primary {
 
     /// The client knows of a fenced session: so must this server, before it orders anything for it.
     fn catch_up(&self, g: &mut Group, fence: MapEpoch) -> Judged<()> {
-        if fence > g.view.epoch && !mutant!("fence-not-learnt") {
+        if fence > g.view.epoch {
             g.outputs.push_back(Output::FetchMap);
             return Err(Verdict::Wait);
         }

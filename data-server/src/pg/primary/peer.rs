@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use protocol::map::Member;
-use protocol::mutant;
 use protocol::replication::{Cursor, Fill, GroupObject, PeerMessage, Position, Room, StreamBody, Unit};
 
 use super::confirm::Confirmation;
@@ -134,7 +133,7 @@ impl FillProgress {
     pub(super) fn has_passed(&self, object: GroupObject) -> bool {
         let next = self.current.filter(|current| current.advances_cursor);
         let passing = next.is_some_and(|current| object < current.object);
-        Cursor::At(object) <= self.cursor || (passing && !mutant!("created-behind-the-cursor-is-lost"))
+        Cursor::At(object) <= self.cursor || passing
     }
 
     /// The current object cannot be read now: if nothing of it was sent, it is chosen again later.
@@ -244,13 +243,13 @@ impl Peer {
 
     /// Whether acknowledgements wait for it.
     pub(super) fn needed(&self) -> bool {
-        self.role == PeerRole::Certain || (self.counting.is_some() && !mutant!("promoted-before-it-counts"))
+        self.role == PeerRole::Certain || self.counting.is_some()
     }
 
     /// Whether it is on a server with little room and gets nothing before there is room: no copy is there yet that anybody needs.
     pub(super) fn waits_for_room(&self) -> bool {
         let is_new = self.status.as_ref().is_none_or(|status| status.whole_to() == Position::default());
-        self.room != Room::Plenty && is_new && !self.needed() && !mutant!("full-servers-are-filled")
+        self.room != Room::Plenty && is_new && !self.needed()
     }
 
     /// Whether its backfill pauses, because it is full and has just refused bytes. The backfill does not stop for good, since
@@ -356,7 +355,7 @@ impl Peer {
     pub(super) fn acknowledge(&mut self, written: u64, durable: u64, processed: u64) -> bool {
         let mut moved = false;
         self.confirmation.processed(processed);
-        if processed >= self.barrier || mutant!("acks-from-before-the-fill-count") {
+        if processed >= self.barrier {
             moved = written > self.written || durable > self.durable;
             self.written = self.written.max(written);
             self.durable = self.durable.max(durable);
@@ -384,7 +383,7 @@ impl Peer {
         let every_ms = 2 * group.settings.retry_ms;
         let is_idle = self.stage == Stage::Streaming && !self.has_in_flight();
         let is_left_alone = self.room == Room::Full || self.waits_for_room();
-        if is_left_alone && is_idle && now.since(self.full_asked) >= every_ms && !mutant!("full-for-ever") {
+        if is_left_alone && is_idle && now.since(self.full_asked) >= every_ms {
             self.full_asked = now;
             self.stream(group, StreamBody::Sync, Bytes::new());
         }

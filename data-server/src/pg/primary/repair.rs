@@ -5,9 +5,9 @@ use protocol::crc32c::crc32c;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use protocol::DataServerId;
 use protocol::data::DataError;
 use protocol::replication::{GroupObject, StreamBody};
-use protocol::{DataServerId, mutant};
 
 use super::lost::Unrepaired;
 use super::peer::{Peer, PeerRole, Stage};
@@ -100,7 +100,7 @@ impl Primary {
         let lost = |repair: &Repair| {
             repair.hopeless.is_none()
                 && repair.asked.is_none_or(|(server, link, at)| {
-                    let is_late = now.since(at) >= patience_ms && !mutant!("lost-repairs-are-waited-for");
+                    let is_late = now.since(at) >= patience_ms;
                     is_late || links.get(&server).is_none_or(|current| *current != link)
                 })
         };
@@ -207,9 +207,6 @@ impl Primary {
         let mut candidates: Vec<&mut Peer> =
             self.peers.values_mut().filter(|peer| !repair.refused.contains(&peer.member.server)).collect();
         candidates.retain(|peer| !peer.is_absent(g, now));
-        if mutant!("only-whole-members-repair") {
-            candidates.retain(|peer| peer.role == PeerRole::Certain && peer.fill.is_none());
-        }
         // Who surely has them first; what others have shows when it arrives.
         candidates.sort_by_key(|peer| {
             (repair.unusable.get(&peer.member.server), peer.role != PeerRole::Certain || peer.fill.is_some())
@@ -293,7 +290,7 @@ fn mend(g: &mut Group, cx: &mut Context<'_>, repair: &Repair, payload: &Bytes) -
         if !cx.store.fits(key, start, &data)? {
             data = theirs;
         }
-        if data.len() < length || !(cx.store.fits(key, start, &data)? || mutant!("repair-not-verified")) {
+        if data.len() < length || !cx.store.fits(key, start, &data)? {
             mended.left = true;
             continue;
         }

@@ -17,8 +17,8 @@ use protocol::crc32c::crc32c;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use protocol::DataServerId;
 use protocol::replication::{Cursor, GroupObject, ObjectSummary, ScrubRecord, ScrubRun, StreamBody, Unit};
-use protocol::{DataServerId, mutant};
 
 use super::peer::{FillProgress, Peer, PeerRole};
 use super::verdict::{Held, Verdict, judge};
@@ -285,9 +285,7 @@ impl Primary {
     fn replace_damaged(&mut self, g: &mut Group) {
         let Some(range) = self.scrub.range.as_mut().filter(|range| range.is_compared) else { return };
         let damaged = std::mem::take(&mut range.damaged);
-        let is_compared = |(_, object): &(_, GroupObject)| {
-            Cursor::At(*object) <= range.upto || mutant!("damaged-copy-replaced-by-a-wrong-one")
-        };
+        let is_compared = |(_, object): &(_, GroupObject)| Cursor::At(*object) <= range.upto;
         let damaged: Vec<_> = damaged.into_iter().filter(is_compared).collect();
         g.copy.scrub.found += damaged.len() as u64;
         self.scrub.replace.extend(damaged);

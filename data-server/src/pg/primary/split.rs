@@ -18,7 +18,7 @@ use protocol::DataServerId;
 use protocol::data::DataRequest;
 use protocol::map::PgChange;
 use protocol::replication::{LogEntry, LogOp, Position};
-use protocol::{mutant, split};
+use protocol::split;
 
 use super::peer::{Peer, PeerRole, Stage};
 use super::{Phase, Primary};
@@ -62,10 +62,7 @@ impl Primary {
     pub(super) fn divides_first(&self, g: &Group) -> bool {
         let can_divide = g.is_undivided() && !lacks_child(g) && !is_forgotten(g);
         let all_certain = || g.config().in_sync.iter().all(|member| !member.uncertain);
-        self.phase == Phase::Ready
-            && can_divide
-            && all_certain()
-            && !mutant!("activated-before-it-is-divided")
+        self.phase == Phase::Ready && can_divide && all_certain()
     }
 
     /// Begins a split if the pool wants it and nothing stands in the way, and sees to its end.
@@ -80,8 +77,7 @@ impl Primary {
         self.split.draining = self.may_split(g, cx);
         let head = g.copy.head().sequence;
         let is_quiet = self.pending.is_empty() && self.committed >= head && g.copy.reached().written >= head;
-        if self.split.draining && is_quiet && (self.sync_log(g) || mutant!("split-before-the-log-is-durable"))
-        {
+        if self.split.draining && is_quiet && self.sync_log(g) {
             self.order_split(g, cx);
         }
     }
@@ -161,10 +157,7 @@ impl Primary {
         }
         // One whose disk had lost operations before the split was filled across it. It gets the child as an uncertain member.
         let has_child = |peer: &&Peer| peer.split_at == g.copy.split_at;
-        let is_through = |peer: &Peer| {
-            let is_awaited = !has_child(&peer) && mutant!("split-waits-for-a-filled-member");
-            peer.is_whole() && peer.durable >= head.sequence && !is_awaited
-        };
+        let is_through = |peer: &Peer| peer.is_whole() && peer.durable >= head.sequence;
         let certain = self.peers.values().filter(|peer| peer.role == PeerRole::Certain);
         if g.copy.reached().durable < head.sequence || !certain.clone().all(is_through) {
             return None;
@@ -178,10 +171,7 @@ impl Primary {
         };
         let is_patient = self.split.since.is_none_or(|since| now.since(since) < PATIENCE_MS);
         let waits = copies < g.view.min_size && members().any(may_follow);
-        if waits
-            && (is_patient || mutant!("split-waits-for-a-dead-member"))
-            && !mutant!("child-begins-on-one-disk")
-        {
+        if waits && is_patient {
             return None;
         }
         let others = certain.filter(has_child).map(|peer| peer.member.server);

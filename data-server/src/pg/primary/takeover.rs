@@ -1,9 +1,9 @@
 //! A new primary: finds the longest log, brings every certain member to its end, activates.
 
 use bytes::Bytes;
+use protocol::DataServerId;
 use protocol::map::{Member, RESTORE_RAISES};
 use protocol::replication::{Fill, LogEntry, LogOp, Position, StreamBody, Unit};
-use protocol::{DataServerId, mutant};
 use std::collections::BTreeSet;
 
 use super::leases::Leases;
@@ -36,13 +36,13 @@ impl Primary {
             Phase::TakingOver => return self.continue_takeover(g, cx),
             // An incomplete or damaged copy is no model for others. One that may lead in its place must have what it has on
             // its disk.
-            Phase::Broken if !mutant!("incomplete-copy-fills-others") => {
+            Phase::Broken => {
                 if peer.role == PeerRole::Uncertain {
                     peer.stream(g, StreamBody::Sync, Bytes::new());
                 }
                 return;
             }
-            Phase::Broken | Phase::Ready | Phase::Active => {}
+            Phase::Ready | Phase::Active => {}
         }
         let role = peer.role;
         let brought = bring_up(g, cx, peer);
@@ -62,7 +62,7 @@ impl Primary {
         brought: BroughtUp,
     ) {
         let has_quorum = self.has_quorum(g);
-        let stays_whole = role == PeerRole::Certain && !mutant!("unreadable-operations-are-filled-in");
+        let stays_whole = role == PeerRole::Certain;
         if brought == BroughtUp::Damaged && stays_whole {
             self.phase = Phase::Broken;
             self.resign(g);
@@ -81,7 +81,7 @@ impl Primary {
         if self.phase != Phase::TakingOver || g.stalled {
             return;
         }
-        if g.copy.fill.is_some() && !mutant!("incomplete-copy-leads") {
+        if g.copy.fill.is_some() {
             tracing::error!(
                 "placement group {}: this copy is incomplete and cannot lead; another member has to",
                 g.copy.pg
@@ -113,10 +113,8 @@ impl Primary {
             return;
         }
         let head = g.copy.head().sequence;
-        let complete = |peer: &Peer| {
-            (peer.is_whole() && peer.written >= head) || mutant!("activated-before-members-caught-up")
-        };
-        let ready = g.copy.reached().written >= head || mutant!("activated-before-members-caught-up");
+        let complete = |peer: &Peer| peer.is_whole() && peer.written >= head;
+        let ready = g.copy.reached().written >= head;
         if ready && self.certain().all(complete) {
             self.phase = Phase::Ready;
             if g.config().activated {
@@ -140,9 +138,7 @@ impl Primary {
     pub(super) fn recovered(&self, g: &Group) -> Option<Member> {
         let (had, split) = match &g.copy.fill {
             Some(fill) if fill.cursor == Cursor::End => (fill.base.sequence, None),
-            None if lacks_child(g) && !mutant!("copy-without-the-child-keeps-the-lead") => {
-                (g.copy.head().sequence, Some(g.copy.head()))
-            }
+            None if lacks_child(g) => (g.copy.head().sequence, Some(g.copy.head())),
             // A backfill says nothing of what the copy had.
             _ => return None,
         };
@@ -150,7 +146,7 @@ impl Primary {
             let common = peer.status.as_ref().filter(|status| status.fill.is_none()).and_then(|s| s.common);
             let is_there = common.is_some_and(|common| common.sequence >= had) && peer.durable >= had;
             let has_child = split.is_none_or(|split| peer.split_at == split);
-            common.is_some() && has_child && (is_there || mutant!("uncertain-member-believed"))
+            has_child && is_there
         };
         let uncertain = |peer: &&Peer| peer.role == PeerRole::Uncertain && peer.stage == Stage::Parked;
         let found = self.peers.values().filter(uncertain).filter(has_all).max_by_key(|peer| peer.durable)?;
@@ -287,7 +283,7 @@ fn bring_up(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> BroughtUp {
         return BroughtUp::OnItsWay;
     }
     let log = &g.copy.log;
-    let whole = status.fill.is_none() || mutant!("half-filled-member-is-whole");
+    let whole = status.fill.is_none();
     let prefix = whole && log.contains(status.head);
     if prefix && status.head == log.head() {
         peer.stage = Stage::Streaming;
@@ -370,12 +366,12 @@ fn start_fill(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: Peer
     let (cursor, missing, base) = match common {
         Some(common) => {
             let cursor = status.fill.as_ref().map_or(Cursor::End, |fill| fill.cursor);
-            let ours = common == status.head || mutant!("members-ahead-keep-what-differs");
+            let ours = common == status.head;
             let stray = if ours { Vec::new() } else { status.stray };
             let mut missing: BTreeSet<Unit> =
                 stray.into_iter().chain(log.units_after(common.sequence)).collect();
             let unfinished = status.fill.into_iter().flat_map(|fill| fill.missing);
-            missing.extend(unfinished.filter(|_| !mutant!("resumed-fill-forgets-what-is-missing")));
+            missing.extend(unfinished);
             missing.extend(peer.objects_to_recheck(g).into_iter().map(Unit::Object));
             match is_list_short(g, cx, &missing) {
                 // What it had beyond the common history was given up after a loss of power.
@@ -390,7 +386,7 @@ fn start_fill(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: Peer
     let inodes: BTreeSet<Unit> = missing.iter().filter(|u| matches!(u, Unit::Inode(_))).copied().collect();
     let missing: BTreeSet<Unit> = missing.into_iter().filter(|unit| wanted(*unit, cursor, &inodes)).collect();
     let is_compared = |unit: &&Unit| matches!(unit, Unit::Object(object) if Cursor::At(*object) > cursor);
-    let kept = given_up.iter().filter(is_compared).filter(|_| !mutant!("damaged-objects-pass-for-equal"));
+    let kept = given_up.iter().filter(is_compared);
     let fill = Fill { base, cursor, missing: missing.iter().chain(kept).copied().collect() };
     tracing::info!(
         "placement group {}: filling server {} ({} objects changed, backfill {})",
@@ -400,13 +396,7 @@ fn start_fill(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer, status: Peer
         if cursor == Cursor::End { "not needed" } else { "needed" }
     );
     peer.stage = Stage::Streaming;
-    let mut table = g.copy.table.image(g.copy.head());
-    if mutant!("fill-without-requests") {
-        table.sessions.clear();
-    }
-    if mutant!("fill-without-floors") {
-        table.floors.clear();
-    }
+    let table = g.copy.table.image(g.copy.head());
     // When this member leads one day, another one may lack the operations that are in flight now.
     let (floor, log) = g.copy.log.end(4 * g.settings.window_ops);
     let pg_num = g.copy.pg_num;
