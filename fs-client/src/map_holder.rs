@@ -1,8 +1,8 @@
 //! The newest cluster map that this process knows, and a way to wait for a newer one.
 
 use crate::watch;
+use protocol::MapEpoch;
 use protocol::map::{ClusterMap, MapDelta, MapGap};
-use protocol::{MapEpoch, mutant};
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -41,7 +41,7 @@ impl MapHolder {
                 map.generation.number
             );
         }
-        if epoch >= self.epoch() || mutant!("older-map-taken") {
+        if epoch >= self.epoch() {
             *self.map.borrow_mut() = Rc::new(map);
             self.epoch.send_replace(epoch);
         }

@@ -1,6 +1,5 @@
 //! Numbers of requests that take effect exactly once, and the low-water mark that lets servers forget them. Pure.
 
-use protocol::mutant;
 use std::collections::BTreeSet;
 
 /// Numbers given out and not finished. The span between the low-water mark and the next number is bounded: at the
@@ -36,8 +35,7 @@ impl SequenceWindow {
 
     /// Every number below this is finished.
     pub fn low_water(&self) -> u64 {
-        let oldest = self.outstanding.first().filter(|_| !mutant!("low-water-mark-runs-ahead"));
-        oldest.copied().unwrap_or(self.next)
+        self.outstanding.first().copied().unwrap_or(self.next)
     }
 
     /// If every number has its final answer: how many were given out so far.

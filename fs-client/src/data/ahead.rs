@@ -1,8 +1,8 @@
 //! Reading ahead: whoever reads a file in sequence finds the next bytes here, or on their way.
 //!
 //! They were asked for before the READ that they answer, and somebody may have written since. So that READ asks for
-//! the object all the same, but for none of its bytes: if the answer has the same [`Stamp`], what is here is what it
-//! would have brought, and everything that is said of reads holds. Otherwise the bytes are asked for again.
+//! the object all the same, but for none of its bytes: if the answer has the same [`Stamp`](super::reading::Stamp), what is
+//! here is what it would have brought, and everything that is said of reads holds. Otherwise the bytes are asked for again.
 //!
 //! Under a read lease on the file nobody has written since, and nobody is asked: whoever reads on without a pause never
 //! waits for an answer, and small READs cost no more than large ones.
@@ -12,11 +12,11 @@
 //! sequence before, so that whoever stops has cost at most as much again. The exception is a file of up to
 //! [`WHOLE_BYTES_MAX`], which is asked for when it is opened.
 
-use super::reading::{ReadBytes, Source, Stamp};
+use super::reading::{ReadBytes, Source};
 use super::{Basis, ChunkedFile, DataClient, DataFailure, Piece};
 use crate::watch;
+use protocol::InodeId;
 use protocol::data::IO_MAX;
-use protocol::{InodeId, mutant};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
@@ -202,8 +202,7 @@ impl DataClient {
                 (kept, now?)
             }
         };
-        let is_right = |stamp: Stamp| stamp == now.stamp || mutant!("bytes-read-ahead-are-not-confirmed");
-        let Some(kept) = kept.filter(|kept| is_right(kept.stamp)) else {
+        let Some(kept) = kept.filter(|kept| kept.stamp == now.stamp) else {
             self.ahead.borrow_mut().kept.retain(|kept| kept.piece.object != piece.object);
             return Ok(None);
         };

@@ -11,7 +11,7 @@ use protocol::data_call::{DataCall, Versioning};
 use protocol::map::ClusterMap;
 use protocol::split::Extent;
 use protocol::transport::rpc::RpcError;
-use protocol::{DataServerId, MapEpoch, ObjectId, PgId, mutant};
+use protocol::{DataServerId, MapEpoch, ObjectId, PgId};
 use std::borrow::Cow;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -89,7 +89,7 @@ impl DataClient {
         loop {
             changes.mark_unchanged();
             // A fence that the next session is told of is not for what the last one sent.
-            if self.meta.generation() != generation && !mutant!("old-writes-under-a-new-session") {
+            if self.meta.generation() != generation {
                 return Err(DataFailure::SessionLost);
             }
             // Another client may have the session's locks by now, and a data server may not have heard of that yet.
@@ -203,11 +203,6 @@ fn judge(response: DataResponse, version: u64) -> Verdict {
         Err(error @ DataError::NotPrimary { version: theirs }) if theirs > version => {
             Verdict::WaitForMap(error.to_string())
         }
-        // Whoever meets this begins again, with new operations.
-        Err(DataError::Unavailable(_)) if mutant!("retry-under-a-new-number") => {
-            Verdict::Failed(DataFailure::Stale)
-        }
-        Err(DataError::Fenced) if mutant!("fenced-client-goes-on") => Verdict::WaitALittle(String::new()),
         Err(error @ (DataError::NotPrimary { .. } | DataError::Unavailable(_) | DataError::Overloaded)) => {
             Verdict::WaitALittle(error.to_string())
         }
@@ -233,7 +228,7 @@ fn route(map: &ClusterMap, target: &Target) -> Option<Route> {
             let first = route_of_extent(map, *pgs.first()?)?;
             let same =
                 |extent: &Extent| route_of_extent(map, *extent).is_some_and(|route| route.key == first.key);
-            (pgs.iter().all(same) || mutant!("sync-asks-who-does-not-lead")).then_some(first)
+            pgs.iter().all(same).then_some(first)
         }
     }
 }

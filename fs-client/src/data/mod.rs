@@ -48,7 +48,7 @@ use protocol::replication::Position;
 use protocol::split::Extent;
 use protocol::ticket::Ticket;
 use protocol::transport::Endpoint;
-use protocol::{DataServerId, FileView, InodeId, MapEpoch, ObjectId, PoolId, RequestId, Truncation, mutant};
+use protocol::{DataServerId, FileView, InodeId, MapEpoch, ObjectId, PoolId, RequestId, Truncation};
 use servers::Servers;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -289,10 +289,6 @@ impl DataClient {
             while let Some(ended) = syncing.join_next().await {
                 let synced = ended.map_err(|error| DataFailure::Rejected(error.to_string()))??;
                 waiting.retain(|pg| !synced.contains(pg));
-                if mutant!("fsync-waits-for-one-group") {
-                    waiting.clear();
-                    syncing.detach_all();
-                }
             }
         }
         Ok(())
@@ -373,7 +369,7 @@ impl DataClient {
         };
         // Only now: a sync that began before the acknowledgement need not cover it.
         let is_durable = is_synced && answer.is_ok() && written == Position::default();
-        if !is_durable && (!mutant!("fsync-forgets-a-group") || piece.object.chunk == 0) {
+        if !is_durable {
             self.note_unsynced(piece.object, written);
         }
         match answer? {
@@ -410,18 +406,14 @@ impl DataClient {
             // Said once, for all groups: nobody who wrote nothing is to hear of the next. What is written from here on can be synced.
             self.unsynced.borrow_mut().values_mut().for_each(|last| last.written.clear());
         }
-        let synced = match &result {
-            Err(_) if mutant!("failed-sync-is-forgotten") => pgs.as_slice(),
-            result => result.as_deref().unwrap_or_default(),
-        };
+        let synced = result.as_deref().unwrap_or_default();
         self.unsynced.borrow_mut().retain(|pg, last| last.noted > covered || !synced.contains(pg));
         result
     }
 
     async fn sync_each(&self, generation: u64, pgs: &[Extent]) -> Result<Vec<Extent>, DataFailure> {
-        let forgotten = usize::from(mutant!("scattered-sync-forgets-a-group")).min(pgs.len());
-        let mut synced = pgs[..forgotten].to_vec();
-        for pg in &pgs[forgotten..] {
+        let mut synced = Vec::new();
+        for pg in pgs {
             let request = DataRequest::Sync { pgs: vec![*pg], written: self.written(&[*pg]) };
             let target = attempt::Target::Group(*pg);
             match self.execute(generation, target, &request, Bytes::new()).await {
@@ -486,7 +478,7 @@ impl DataClient {
             pg_num,
             chunk_size: basis.chunk_size,
             truncations: basis.truncations.clone(),
-            fence: if mutant!("fence-not-shown") { MapEpoch(0) } else { self.meta.fence() },
+            fence: self.meta.fence(),
             ticket: basis.ticket,
         }
     }
@@ -497,7 +489,7 @@ impl DataClient {
             let progress = self.progress.notified();
             tokio::pin!(progress);
             progress.as_mut().enable();
-            if self.meta.generation() != generation && !mutant!("old-writes-under-a-new-session") {
+            if self.meta.generation() != generation {
                 return Err(DataFailure::SessionLost);
             }
             let Some(session) = self.meta.session() else { return Err(DataFailure::SessionLost) };

@@ -15,7 +15,6 @@ use crate::simulation;
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
 use protocol::data::{IO_MAX, PLACED_BLOCK_BYTES, Placement};
-use protocol::mutant;
 use protocol::transport::is_own_address;
 use rustix::fs::{Advice, OFlags, fadvise, fcntl_setfl};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
@@ -148,7 +147,7 @@ fn read(buffers: &Buffers, placement: &Placement, sums: &[u8]) -> io::Result<Byt
         read_part(path, *offset, bytes)?;
         for block in bytes.as_chunks::<PLACED_BLOCK_BYTES>().0 {
             let sum = sums.next().ok_or_else(malformed)?;
-            if crc32c(block).to_le_bytes() != *sum && !mutant!("near-read-not-verified") {
+            if crc32c(block).to_le_bytes() != *sum {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "a block does not match its checksum",

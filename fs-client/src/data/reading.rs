@@ -11,7 +11,7 @@ use protocol::crc32c::crc32c;
 use protocol::data::{DataReply, DataRequest, ObjectContext, ReadFloor};
 use protocol::data_call::Versioning;
 use protocol::transport::rpc::RpcError;
-use protocol::{DataServerId, MapEpoch, PgId, mutant};
+use protocol::{DataServerId, MapEpoch, PgId};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -161,7 +161,7 @@ impl DataClient {
         pieces: &[Piece],
         source: Source,
     ) -> Result<Vec<ReadBytes>, DataFailure> {
-        if pieces.len() < 2 || mutant!("pieces-of-different-moments") {
+        if pieces.len() < 2 {
             return self.read_each(basis, pieces, source).await;
         }
         let mut questions: Vec<Piece> = pieces.iter().map(|piece| Piece { length: 0, ..*piece }).collect();
@@ -233,7 +233,7 @@ impl DataClient {
             let DataReply::Data { crc, at, member, changed, placed, .. } = reply else {
                 return Err(DataFailure::Rejected("a read was answered by something else".to_owned()));
             };
-            if crc != crc32c(&payload) && !mutant!("damage-on-the-way-is-read") {
+            if crc != crc32c(&payload) {
                 tracing::warn!(object = %piece.object, "bytes were damaged on their way from a data server; reading again");
                 (plan, damaged) = (None, damaged + 1);
                 continue;

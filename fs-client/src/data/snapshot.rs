@@ -10,7 +10,7 @@ use protocol::data::{DataReply, DataRequest};
 use protocol::data_call::{Findings, Question, Revert, Survey, Versioning};
 use protocol::ranges::{FileRange, Stored};
 use protocol::split::Extent;
-use protocol::{FileView, InodeId, mutant};
+use protocol::{FileView, InodeId};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -51,10 +51,7 @@ impl DataClient {
 
     pub(crate) fn stamp_of(&self, generation: u64, file: InodeId) -> Option<Versioning> {
         let stamps = self.stamps.borrow();
-        let stamp = stamps
-            .of
-            .get(&file)
-            .filter(|_| stamps.generation == generation && !mutant!("writes-have-no-stamp"));
+        let stamp = stamps.of.get(&file).filter(|_| stamps.generation == generation);
         stamp.copied().map(Versioning::Stamp)
     }
 

@@ -5,7 +5,7 @@
 
 use protocol::data::SPAN_MAX;
 use protocol::split::Extent;
-use protocol::{ObjectId, PoolId, mutant};
+use protocol::{ObjectId, PoolId};
 use std::collections::BTreeMap;
 
 /// Numbers that were given out and are not finished.
@@ -33,7 +33,7 @@ impl Window {
             group.is_none_or(|Extent { pg, pg_num }| pool == pg.pool && crush::pg_of(hash, pg_num) == pg.seed)
         };
         let oldest = self.outstanding.iter().find(|(_, place)| is_there(**place)).map(|(number, _)| *number);
-        let low_water = oldest.filter(|_| !mutant!("low-water-mark-of-another-group")).unwrap_or(self.next);
+        let low_water = oldest.unwrap_or(self.next);
         if self.next - low_water >= SPAN_MAX {
             return None;
         }

@@ -15,7 +15,7 @@ use protocol::meta::{MetaReply, ReadOp};
 use protocol::ranges::Stored;
 use protocol::snapshot::restore::LIVE;
 use protocol::snapshot::{Reply, Request};
-use protocol::{Errno, FileView, InodeId, Layout, mutant};
+use protocol::{Errno, FileView, InodeId, Layout};
 use std::ops::Range;
 use std::rc::Rc;
 use tokio::task::JoinSet;
@@ -139,9 +139,7 @@ impl SnapshotReader {
         let mut backoff = Backoff::short();
         for _ in 0..ROUNDS_MAX {
             let answer = ask().await;
-            if !mutant!("reads-of-snapshots-are-not-confirmed") {
-                self.ask(Request::Confirm(snapshot)).await?;
-            }
+            self.ask(Request::Confirm(snapshot)).await?;
             match answer {
                 Err(DataFailure::SessionLost | DataFailure::Scattered) => backoff.wait().await,
                 // The cluster was restored, and has other tickets.

@@ -10,7 +10,7 @@ mod shelf;
 mod tests;
 
 use bytes::Bytes;
-use protocol::{InodeId, mutant};
+use protocol::InodeId;
 use shelf::Shelf;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -92,7 +92,7 @@ impl Blocks {
     /// The file is about to be used under this truncation. Returns whether it is cached.
     pub(crate) fn observe(&mut self, inode: InodeId, cover: Cover, truncate_seq: u64) -> bool {
         if let Some(file) = self.files.get_mut(&inode) {
-            let has_lasted = cover.continues(&file.cover) || mutant!("blocks-outlive-their-lease");
+            let has_lasted = cover.continues(&file.cover);
             if has_lasted && file.truncate_seq == truncate_seq {
                 file.cover = cover;
                 return true;

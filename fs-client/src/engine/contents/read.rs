@@ -22,7 +22,7 @@ use crate::data::{Basis, ChunkedFile, CopySource, DataFailure, Piece, ReadBytes,
 use crate::engine::files::{Confirmed, Node, OpenFile};
 use bytes::Bytes;
 use protocol::data::IO_MAX;
-use protocol::{Attr, Errno, FileView, InodeId, Layout, MapEpoch, mutant};
+use protocol::{Attr, Errno, FileView, InodeId, Layout, MapEpoch};
 use std::rc::Rc;
 
 /// A read that met this many changes in a row has everybody wait who would make the next.
@@ -41,7 +41,7 @@ struct Fetched {
 /// Whether what a member said may lack writes that were acknowledged before.
 fn is_outdated(member: Option<MapEpoch>, confirmed: Option<&Confirmed>) -> bool {
     let least = confirmed.map_or(MapEpoch(u64::MAX), |confirmed| confirmed.map_epoch);
-    member.is_some_and(|epoch| epoch < least) && !mutant!("answer-of-an-older-map-is-taken")
+    member.is_some_and(|epoch| epoch < least)
 }
 
 impl Contents {
@@ -324,7 +324,7 @@ impl Contents {
 /// Whether bytes up to `end` that were read under `view` may be of different moments, as the view is `later` by now:
 /// somebody wrote to several chunks, or the size at which they end is not that of when they were read.
 fn is_mixed(view: &FileView, later: &FileView, end: u64) -> bool {
-    let shows_end = end > view.attr.size && !mutant!("end-of-another-moment");
+    let shows_end = end > view.attr.size;
     // Appends of this session move the end alone.
     let has_moved = (later.data_revision, later.attr.size) != (view.data_revision, view.attr.size);
     later.sealed_at > view.data_revision || (shows_end && has_moved)

@@ -21,7 +21,7 @@ use crate::engine::files::{Node, Resizing};
 use bytes::Bytes;
 use protocol::data::IO_MAX;
 use protocol::lease::Appended;
-use protocol::{Errno, FileView, Layout, mutant};
+use protocol::{Errno, FileView, Layout};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -416,9 +416,7 @@ impl Contents {
         let length = bytes.len() as u64;
         let (allocated, written) = self.write_chunks(view, 0, bytes, job.generation).await;
         job.allocated += allocated;
-        if written.is_err() || mutant!("spill-without-a-sync") {
-            return written;
-        }
+        written?;
         let groups = self.data.groups_of(&self.data.chunked(view).await, 0..length);
         self.data.sync(job.generation, groups).await
     }
@@ -509,9 +507,6 @@ impl Contents {
             match ended.unwrap_or_else(|error| Err(DataFailure::Rejected(error.to_string()))) {
                 Ok(bytes) => allocated += bytes,
                 Err(failure) => result = Err(failure),
-            }
-            if mutant!("write-acknowledged-before-all-groups") {
-                writing.detach_all();
             }
         }
         (allocated, result)

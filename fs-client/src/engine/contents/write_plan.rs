@@ -1,7 +1,7 @@
 //! How a write goes. Pure.
 
 use crate::data::Shape;
-use protocol::{FileView, Layout, mutant};
+use protocol::{FileView, Layout};
 
 /// The way of a write under a given view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,6 @@ pub(crate) fn way(view: &FileView, range: Range, shape: Shape) -> Way {
     match view.layout {
         Layout::Inline(_) if end <= u64::from(shape.inline_limit) => Way::Inline,
         Layout::Inline(_) => Way::Hold,
-        Layout::Chunks if end > view.attr.size && mutant!("extension-without-a-mark") => Way::Overwrite,
         Layout::Chunks if start >= view.attr.size => Way::Hold,
         Layout::Chunks if shows_several(view, start, range.length, shape) => Way::Whole,
         Layout::Chunks => Way::Overwrite,

@@ -1,7 +1,7 @@
 //! One handle of a regular file.
 
 use super::Node;
-use protocol::{Errno, InodeId, mutant};
+use protocol::{Errno, InodeId};
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -90,7 +90,6 @@ impl OpenFile {
         match self.lost.get() {
             Lost::Nothing => Ok(()),
             Lost::Writes => Err(Errno::EIO),
-            Lost::Locks if mutant!("writes-go-on-without-their-lock") => Ok(()),
             Lost::Locks | Lost::File => Err(Errno::ESTALE),
         }
     }

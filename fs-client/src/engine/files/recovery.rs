@@ -8,8 +8,8 @@ use crate::core::behind::Dropped;
 use crate::meta::MetaFailure;
 use crate::mount_options::ErrorMode;
 use crate::rescue::{Remains, Remnant, Rescues};
+use protocol::Errno;
 use protocol::presence::Stop;
-use protocol::{Errno, mutant};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use tokio::task::JoinSet;
@@ -76,17 +76,15 @@ impl Files {
             dropped.inodes.iter().filter(|unsent| unsent.lacks_bytes).map(|unsent| unsent.inode).collect();
         for file in self.open_files(|file| file.may_write() && written.contains(&file.inode())) {
             file.late_error.set(Some(Errno::EIO));
-            if file.dirty.get() && !mutant!("lost-writes-are-not-reported") {
+            if file.dirty.get() {
                 file.lose_writes();
             }
         }
         inodes.iter().for_each(|inode| self.ledger.borrow().fail_directory(*inode));
         let count = inodes.len();
-        if !mutant!("lost-changes-are-not-reported") {
-            self.note_losses(inodes);
-        }
+        self.note_losses(inodes);
         let consequence = match self.error_mode.get() {
-            ErrorMode::RemountRo if !mutant!("changes-go-on-after-a-loss") => {
+            ErrorMode::RemountRo => {
                 self.meta.set_presence(Some(Stop::new(None)));
                 format!("changes and fsync fail until {}", Stop::remedy(self.rescues.name()))
             }

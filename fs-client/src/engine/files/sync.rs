@@ -16,7 +16,7 @@ use super::{DirectoryErrors, Files, Lost, Node, OpenFile};
 use crate::core::behind::Replacement;
 use crate::data::{ChunkedFile, DataFailure};
 use crate::engine::Change;
-use protocol::{Attr, Errno, FileKind, FileView, InodeId, Layout, mutant};
+use protocol::{Attr, Errno, FileKind, FileView, InodeId, Layout};
 use std::cell::Cell;
 use std::ops::Range;
 use std::rc::Rc;
@@ -90,12 +90,12 @@ impl Files {
         file.dirty.set(false);
         self.settle_ahead(node);
         let mut synced = self.sync_node(node, generation).await;
-        if self.data.losses() != losses && !mutant!("loss-is-told-to-one-file") {
+        if self.data.losses() != losses {
             // Said to the sync of another file, and so not to this one's.
             synced = synced.and(Err(Errno::EIO));
         }
         if synced.is_err() {
-            file.dirty.set(!mutant!("failed-fsync-cleans-the-file"));
+            file.dirty.set(true);
             self.report_losses(file)?;
         }
         synced.and_then(|()| self.check_unbroken())
@@ -160,9 +160,7 @@ impl Files {
 
     /// Marks every file with unsynced bytes, if data servers have said since the last time that they lost writes.
     fn tell_losses(&self) {
-        if !self.ledger.borrow_mut().is_new_data_loss(self.data.losses())
-            || mutant!("loss-is-told-to-one-file")
-        {
+        if !self.ledger.borrow_mut().is_new_data_loss(self.data.losses()) {
             return;
         }
         let unsynced = self.ledger.borrow_mut().take_unsynced();
@@ -210,7 +208,7 @@ impl Files {
         let file = self.data.chunked(&view).await;
         let mut groups = self.data.groups_of(&file, 0..view.attr.size);
         let tenure = node.lease.get().exclusive_tenure().filter(|_| self.is_surely_held(node, &view));
-        if tenure.is_some() && (node.synced_in.get() == tenure || mutant!("first-sync-trusts-the-lease")) {
+        if tenure.is_some() && node.synced_in.get() == tenure {
             groups = self.data.unsynced_among(&groups);
         }
         // Before it: what is written meanwhile is not covered.

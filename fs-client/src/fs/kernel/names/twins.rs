@@ -18,7 +18,7 @@ use crate::fs::fenced::ViewId;
 use crate::fuse::{Entry, Operation, RequestHeader};
 use crate::os::boottime;
 use crate::special::Node;
-use protocol::{Attr, Errno, FileKind, InodeId, mutant};
+use protocol::{Attr, Errno, FileKind, InodeId};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,7 +45,7 @@ impl ZabFs {
         name: &KernelName,
         attr: Attr,
     ) -> Option<Result<Entry, Errno>> {
-        let lost = self.lost_name(name, &attr).await.filter(|_| !mutant!("a-rename-succeeds-twice"))?;
+        let lost = self.lost_name(name, &attr).await?;
         // The mount's own lookups are to move the kernel's entry.
         if crate::self_calls::own(request.pid).is_some() {
             return None;

@@ -15,7 +15,7 @@ use crate::core::padding::{Handover, Sizing};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use crate::os;
-use protocol::{Attr, Errno, FileKind, mutant};
+use protocol::{Attr, Errno, FileKind};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -295,7 +295,7 @@ impl ZabFs {
             // One at a time: meanwhile `size_min` says nothing.
             let raising = node.cached_pages.raising.lock().await;
             let before = size_min();
-            if before >= size || mutant!("reads-end-at-an-old-size") {
+            if before >= size {
                 return Ok(cut);
             }
             self.sizes().amend(id, |given| given.size_min = u64::MAX);

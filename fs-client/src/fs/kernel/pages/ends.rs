@@ -10,7 +10,7 @@ use crate::fs::{Answer, ZabFs};
 use crate::fuse::{Interrupt, Reply, RequestHeader};
 use crate::simulation::{Race, note_race};
 use bytes::Bytes;
-use protocol::{Errno, mutant};
+use protocol::Errno;
 use std::rc::Rc;
 use tokio::time::timeout;
 
@@ -102,9 +102,7 @@ impl ZabFs {
             let parts = self.read_after_cuts(node, (handle, offset, size)).await?;
             drop(filling);
             let end = match parts.iter().map(Bytes::len).sum::<usize>() as u64 {
-                length if length == u64::from(size) || mutant!("short-fills-become-zeros") => {
-                    return Ok(parts);
-                }
+                length if length == u64::from(size) => return Ok(parts),
                 0 => self.attr(id).await?.size.min(offset),
                 length => offset + length,
             };

@@ -21,7 +21,6 @@ use crate::fuse::{Interrupt, Operation};
 use crate::os;
 use bytes::Bytes;
 use protocol::meta::LockRequest;
-use protocol::mutant;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -164,7 +163,7 @@ impl<'a> WriteThrough<'a> {
             fs.engine.files.spare_blocks(node.inode);
         }
         let written = writing.await;
-        let is_refilled = self.is_refilled().await && !mutant!("refills-outlive-a-write");
+        let is_refilled = self.is_refilled().await;
         if node.padding().below(range.end).is_some() {
             tokio::select! {
                 biased;
