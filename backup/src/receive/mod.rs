@@ -25,7 +25,6 @@ pub use apply::Losses;
 use edits::Edits;
 pub(crate) use edits::Unpatched;
 use patch::Patch;
-use protocol::mutant;
 use protocol::text::escape_path;
 use rustix::fs::{self, FileType, FlockOperation};
 use staging::{Checkpoint, Staging};
@@ -216,10 +215,9 @@ impl Receiver {
         if is_new_phase || running.unsynced_bytes >= JOURNAL_EVERY_BYTES {
             (running.durable, running.unsynced_bytes) = (position, 0);
             let holding = Holding::Incomplete(running.transfer.clone(), position);
-            match (&mut running.staging, &self.holding) {
-                (Some(staging), _) => staging.checkpoint(&mut self.applier, position)?,
-                (None, Holding::Incomplete(..)) if mutant!("phases-are-not-journaled") => {}
-                (None, _) => self.record(holding)?,
+            match &mut running.staging {
+                Some(staging) => staging.checkpoint(&mut self.applier, position)?,
+                None => self.record(holding)?,
             }
         }
         self.change(Step::Item(position, path))

@@ -4,7 +4,7 @@ use crate::source::Source;
 use crate::step::Step;
 use anyhow::Result;
 use protocol::data_call::Question;
-use protocol::{FileView, InodeId, Layout, mutant};
+use protocol::{FileView, InodeId, Layout};
 use rangemap::RangeSet;
 use std::ops::Range;
 use std::rc::Rc;
@@ -50,11 +50,7 @@ impl Contents {
             true => [asked].into_iter().collect(),
             false => source.survey(snapshot, &view, asked, Question::Data).await?,
         };
-        let holes = changed
-            .iter()
-            .flat_map(|bytes| stored.gaps(bytes))
-            .filter(|_| !mutant!("new-holes-are-no-changes"))
-            .collect();
+        let holes = changed.iter().flat_map(|bytes| stored.gaps(bytes)).collect();
         changed.extend(Some(tail).filter(|tail| !tail.is_empty()));
         Ok(Self { snapshot, view, cut, holes, data: &changed & &stored })
     }
@@ -93,7 +89,7 @@ pub(crate) fn pieces(ranges: &RangeSet<u64>) -> impl Iterator<Item = Range<u64>>
 /// The length of the beginning in which only writes and punches have changed a file since the snapshot `id`, which has it as
 /// `earlier`. Data servers know those; they may not have seen a truncation yet.
 fn common_bytes(id: u64, earlier: &FileView, later: &FileView) -> u64 {
-    let cuts = later.truncations.iter().filter(|cut| cut.seq > id && !mutant!("truncations-are-no-changes"));
+    let cuts = later.truncations.iter().filter(|cut| cut.seq > id);
     match (&earlier.layout, &later.layout) {
         (Layout::Chunks, Layout::Chunks) => {
             cuts.map(|cut| cut.size).fold(earlier.attr.size.min(later.attr.size), u64::min)
