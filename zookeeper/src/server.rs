@@ -178,7 +178,7 @@ impl Server {
         self.note_terms(host, now);
         self.shared.forwarder.reset(epoch, now);
         self.leaderless_since = if epoch.is_some() { None } else { self.leaderless_since.or(Some(now)) };
-        match self.shared.forwarder.asks_for_renewals && !protocol::mutant!("a-new-leader-cuts-writers") {
+        match self.shared.forwarder.asks_for_renewals {
             true => self.close_where(now, Connection::is_opening),
             false => self.close_where(now, Connection::awaits_receipt),
         }

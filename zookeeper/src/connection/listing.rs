@@ -36,7 +36,7 @@ impl Listing {
     }
 
     fn apply_changes(&mut self) {
-        if self.changes.is_empty() || protocol::mutant!("listings-miss-changes") {
+        if self.changes.is_empty() {
             return;
         }
         let (read, changes) = (std::mem::take(&mut self.names), std::mem::take(&mut self.changes));

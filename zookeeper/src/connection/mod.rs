@@ -154,9 +154,7 @@ impl Connection {
 
     /// Whether its session may expire within a third of its timeout. The client must learn that it is cut off before then.
     pub(crate) fn is_unconfirmed(&self, now: u64) -> bool {
-        self.session().is_some()
-            && now >= self.renewed_at + u64::from(self.timeout_ms) * 2 / 3
-            && !protocol::mutant!("pings-need-no-quorum")
+        self.session().is_some() && now >= self.renewed_at + u64::from(self.timeout_ms) * 2 / 3
     }
 
     /// A confirmation that comes too late may be of a session that has expired.
