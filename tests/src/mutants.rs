@@ -1,7 +1,7 @@
 //! The known bugs that `scripts/mutants` brings back, and which suite has to notice each.
 //!
-//! `zab::mutant` (`protocol::mutant` where zab is not seen) is the switch. Every switch in the sources, or in a patch of
-//! `tests/mutants`, has a row here or in a submodule, and every row a switch (a test compares).
+//! `zab::mutant` (`protocol::mutant` where zab is not seen) is the switch, and only the patches in `tests/mutants` use it.
+//! Every switch has a row here or in a submodule, and every row a switch (a test compares).
 
 mod chunks;
 mod clients;
@@ -57,7 +57,7 @@ pub enum Suite {
 /// A known bug.
 #[derive(Clone, Copy, Debug)]
 pub struct Mutant {
-    /// As in the sources.
+    /// As in its patch.
     pub name: &'static str,
     /// The row of the list of other implementations' bugs, or the rule of the design; begins with "data" where it is
     /// about file contents.
@@ -499,21 +499,23 @@ mod tests {
     fn every_switch_has_a_row_and_every_row_a_switch() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace");
         let mut found = BTreeSet::new();
-        let crates = [
-            "zab/src",
-            "protocol/src",
-            "metadata-server/src",
-            "data-server/src",
-            "fs-client/src",
-            "zookeeper/src",
-            "backup/src",
-        ];
-        for sources in crates.into_iter().chain(["tests/mutants"]) {
-            switches(&root.join(sources), &mut found);
-        }
+        switches(&root.join("tests/mutants"), &mut found);
         let listed: BTreeSet<String> = all().map(|mutant| mutant.name.to_owned()).collect();
         assert_eq!(listed.len(), all().count(), "a name is listed twice");
         assert_eq!(found, listed);
+    }
+
+    #[test]
+    fn the_sources_have_no_switch() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace");
+        let mut found = BTreeSet::new();
+        for entry in std::fs::read_dir(root).expect("the workspace").flatten() {
+            let sources = entry.path().join("src");
+            if sources.is_dir() {
+                switches(&sources, &mut found);
+            }
+        }
+        assert!(found.is_empty(), "these belong in patches of tests/mutants: {found:?}");
     }
 
     #[test]
@@ -525,7 +527,7 @@ mod tests {
         for path in patches.iter().map(std::fs::DirEntry::path) {
             let mut patch = std::process::Command::new("patch");
             patch
-                .args(["--dry-run", "--strip=1", "--fuzz=1", "--batch", "--forward", "--quiet"])
+                .args(["--dry-run", "--strip=1", "--fuzz=0", "--batch", "--forward", "--quiet"])
                 .current_dir(root);
             let status = patch.arg("--input").arg(&path).status().expect("patch(1) is installed");
             assert!(status.success(), "{} does not apply any more", path.display());

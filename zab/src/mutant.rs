@@ -1,7 +1,8 @@
 //! Known bugs that a test build can bring back, one at a time.
 //!
-//! [`mutant!`](crate::mutant) stands where such a bug would be. It is the constant `false` unless the feature `mutants`
-//! is on, which only `scripts/mutants` does; then it is true for the name in the environment variable [`VARIABLE`].
+//! Each is a patch in `tests/mutants` that puts the switch [`mutant!`](crate::mutant) where the bug would be. A switch is
+//! the constant `false` unless the feature `mutants` is on, which only `scripts/mutants` does; then it is true for the
+//! name in the environment variable [`VARIABLE`].
 //! `tests/src/mutants.rs` says of each what it breaks and which suite has to notice.
 
 /// The environment variable that names the bug to bring back.

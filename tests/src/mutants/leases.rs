@@ -1,4 +1,4 @@
-//! Broken rules of `docs/internals/LEASES.md`. Each is a switch or the patch of its name in `tests/mutants`, and has to fail its suite.
+//! Broken rules of `docs/internals/LEASES.md`. Each has to fail its suite.
 
 use super::{Mutant, Suite, mutant};
 
