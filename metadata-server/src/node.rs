@@ -58,7 +58,7 @@ impl Broadcast for Quorum {
         self.with_peer(|peer, _| peer.health())
     }
 
-    fn catching_up(&self) -> Vec<String> {
+    fn catching_up(&self) -> Vec<(String, Option<protocol::diagnosis::Code>)> {
         Quorum::catching_up(self)
     }
 

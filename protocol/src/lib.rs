@@ -27,6 +27,7 @@
 //! | [`access`] | join tokens, revocation, and the limits of clients |
 //! | [`map`] | the cluster map: servers, pools, placement-group configurations |
 //! | [`metrics`], [`monitor`] | Prometheus metrics; activity reports, overviews and maintenance |
+//! | [`diagnosis`] | problems and warnings as typed values |
 //! | [`history`] | marks by which a restored or rolled-back cluster is recognised |
 //! | [`settings`] | the cluster settings, and the values that they take |
 //! | [`split`] | which groups multiply into which |
@@ -47,6 +48,7 @@ pub mod coordination;
 pub mod crc32c;
 pub mod data;
 pub mod data_call;
+pub mod diagnosis;
 pub mod ends;
 pub mod errno;
 pub mod failover;

@@ -75,6 +75,9 @@ pub enum Request {
     /// The size of the state on any metadata server, leader or not. Since [`SPLIT_ROWS`](crate::version::SPLIT_ROWS) →
     /// [`Reply::StateSize`]
     StateSize,
+    /// The status of any metadata server, with the codes of its warnings. Since [`CODES`](crate::version::CODES) →
+    /// [`Reply::Status`]
+    Status,
 }
 
 /// A successful answer.
@@ -94,6 +97,7 @@ pub enum Reply {
     WriteThroughSuggestions(Vec<SessionId>),
     /// `None` before the server has measured it.
     StateSize(Option<StateSize>),
+    Status(Box<crate::meta::ClusterStatus>, crate::diagnosis::Codes),
 }
 
 /// The space of one metadata server's state.

@@ -102,6 +102,8 @@ pub const SYNCED_WRITES: u16 = 26;
 pub const SPLIT_ROWS: u16 = 26;
 /// From this version on a cluster indexes its trash by path.
 pub const TRASH_PATHS: u16 = 26;
+/// From this version on a connection carries the [codes](crate::diagnosis) of warnings.
+pub const CODES: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

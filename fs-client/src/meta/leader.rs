@@ -2,7 +2,9 @@
 
 use super::link::MetaLink;
 use super::search::{self, Miss};
-use protocol::meta::{MetaError, MetaRequest, MetaResponse};
+use protocol::MapEpoch;
+use protocol::map::ClusterMap;
+use protocol::meta::{FsckAnswer, FsckRequest, MetaError, MetaReply, MetaRequest, MetaResponse};
 use protocol::transport::Endpoint;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,6 +24,36 @@ impl Leader {
     /// One of these leads.
     pub fn new(endpoint: Endpoint, addresses: Vec<SocketAddr>) -> Self {
         Self { endpoint, addresses, link: None }
+    }
+
+    /// The cluster map.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call), or the leader refuses.
+    pub async fn map(&mut self, patience: Duration) -> Result<ClusterMap, String> {
+        match self.call(&MetaRequest::SubscribeMap { known: MapEpoch(0) }, patience).await? {
+            Ok(MetaReply::Map(map)) => Ok(map),
+            Ok(_) => Ok(ClusterMap::default()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// The answer to a question of `fsck`; `None` if the file is not as it was, or in use.
+    ///
+    /// # Errors
+    /// As [`call`](Self::call), or the leader refuses.
+    pub async fn fsck(
+        &mut self,
+        request: FsckRequest,
+        patience: Duration,
+    ) -> Result<Option<Box<FsckAnswer>>, String> {
+        match self.call(&MetaRequest::Fsck(request), patience).await? {
+            Ok(MetaReply::Fsck(answer)) => Ok(Some(answer)),
+            Ok(MetaReply::Done) => Ok(Some(Box::default())),
+            Ok(_) => Err(super::status::WRONG_KIND.to_owned()),
+            Err(MetaError::Busy) => Ok(None),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     /// The leader's answer. The request may arrive more than once.

@@ -3,10 +3,11 @@
 use super::MetaClient;
 use super::link::SessionLink;
 use super::search::{self, Miss};
-use super::status::ask_cluster;
+use super::status::{diagnose, diagnose_cluster};
 use futures_util::future::LocalBoxFuture;
 use protocol::call::{self, Call, Response};
-use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
+use protocol::diagnosis::Diagnosis;
+use protocol::meta::{ClusterStatus, MetaRequest};
 use protocol::monitor::{Activity, Overview, Query, Reply, Request, StateSize};
 use protocol::transport::Endpoint;
 use protocol::version::{self, Versions};
@@ -36,28 +37,29 @@ impl Monitor {
         Self { endpoint, seeds: addresses, members: Vec::new(), leader: None }
     }
 
-    /// The leader's status, or else any server's, as [`ask_cluster`] gives it.
+    /// The leader's status, or else any server's, as [`ask_cluster`](super::status::ask_cluster) gives it.
     pub async fn status(&mut self, limit: Duration) -> Result<ClusterStatus, String> {
+        Ok(self.diagnosis(limit).await?.0)
+    }
+
+    /// As [`status`](Self::status), with the codes of the warnings.
+    pub async fn diagnosis(&mut self, limit: Duration) -> Result<Diagnosis, String> {
         let answer = match &self.leader {
-            Some(link) => ask(link, &MetaRequest::Status.into()).await.ok().zip(Some(link.address)),
+            Some(link) => tokio::time::timeout(CALL_TIMEOUT, diagnose(link)).await.ok().and_then(Result::ok),
             None => None,
         };
-        let status = match answer {
-            Some((Ok(call::Reply::Meta(MetaReply::Status(status))), address))
-                if status.leader == Some(status.answered_by) =>
-            {
-                super::status::located(status, address)
-            }
-            _ => {
+        let (status, codes) = match answer.filter(|(status, _)| status.leader == Some(status.answered_by)) {
+            Some(diagnosis) => diagnosis,
+            None => {
                 self.leader = None;
-                ask_cluster(&self.endpoint, &self.addresses(), limit).await?
+                diagnose_cluster(&self.endpoint, &self.addresses(), limit).await?
             }
         };
         let mut members: Vec<_> =
             status.metadata.iter().filter(|one| !one.address.ip().is_unspecified()).collect();
         members.sort_by_key(|member| Some(member.id) != status.leader);
         self.members = members.iter().map(|member| member.address).collect();
-        Ok(status)
+        Ok((status, codes))
     }
 
     /// The leader's overview. No further server is tried after `limit`.

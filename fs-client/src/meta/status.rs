@@ -1,9 +1,11 @@
 //! Asking metadata servers without a session: for `zabfs status` and what administrators order.
 
-use super::link::MetaLink;
+use super::link::{MetaLink, SessionLink};
 use super::search::{self, Failure, Miss, TIMEOUT_MAX};
+use protocol::diagnosis::Diagnosis;
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
 use protocol::transport::Endpoint;
+use protocol::{call, monitor, version};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,6 +18,7 @@ const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 const REFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// One question to one server, when the leader is looked for.
 const CALL_PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const WRONG_KIND: &str = "it gave an answer of the wrong kind; compare the versions of both sides";
 
 /// The state of the cluster: the leader's answer if it comes in time, else that of any server, with the states of placement
 /// groups replaced by `unknown`. The members that an answer lists are asked too, so one address is enough. Must be called
@@ -28,13 +31,54 @@ pub async fn ask_cluster(
     addresses: &[SocketAddr],
     patience: Duration,
 ) -> Result<ClusterStatus, String> {
+    let ask = |endpoint, address| async move { Ok((ask(&endpoint, address).await?, None)) };
+    Ok(gather(endpoint, addresses, patience, ask).await?.0)
+}
+
+/// As [`ask_cluster`], with the codes of the warnings.
+///
+/// # Errors
+/// As there.
+pub async fn diagnose_cluster(
+    endpoint: &Endpoint,
+    addresses: &[SocketAddr],
+    patience: Duration,
+) -> Result<Diagnosis, String> {
+    let ask = |endpoint, address| async move {
+        diagnose(&*SessionLink::open(&endpoint, address, drop).await.map_err(|error| error.to_string())?)
+            .await
+    };
+    gather(endpoint, addresses, patience, ask).await
+}
+
+/// The diagnosis of one server.
+pub(super) async fn diagnose(link: &SessionLink) -> Result<Diagnosis, String> {
+    let request = match link.version() {
+        version::CODES.. => call::Request::Monitor(monitor::Request::Status).into(),
+        _ => MetaRequest::Status.into(),
+    };
+    let (status, codes) = match link.call(&request).await.map_err(|error| error.to_string())? {
+        Ok(call::Reply::Monitor(monitor::Reply::Status(status, codes))) => (*status, Some(codes)),
+        Ok(call::Reply::Meta(MetaReply::Status(status))) => (status, None),
+        Ok(_) => return Err(WRONG_KIND.to_owned()),
+        Err(error) => return Err(error.to_string()),
+    };
+    Ok((located(status, link.address), codes))
+}
+
+async fn gather<F: Future<Output = Result<Diagnosis, String>> + 'static>(
+    endpoint: &Endpoint,
+    addresses: &[SocketAddr],
+    patience: Duration,
+    ask: impl Fn(Endpoint, SocketAddr) -> F,
+) -> Result<Diagnosis, String> {
     let mut asking = JoinSet::new();
     let mut asked = BTreeSet::new();
     let mut begin = |asking: &mut JoinSet<_>, address: SocketAddr| {
         let is_new = asked.insert(address);
         if is_new {
-            let endpoint = endpoint.clone();
-            asking.spawn_local(async move { (address, ask(&endpoint, address).await) });
+            let answer = ask(endpoint.clone(), address);
+            asking.spawn_local(async move { (address, answer.await) });
         }
         is_new
     };
@@ -42,12 +86,12 @@ pub async fn ask_cluster(
         begin(&mut asking, *address);
     }
     let mut deadline = Instant::now() + patience.min(TIMEOUT_MAX);
-    let mut best: Option<ClusterStatus> = None;
+    let mut best: Option<Diagnosis> = None;
     let mut problems = Vec::new();
     while let Ok(Some(ended)) = timeout_at(deadline, asking.join_next()).await {
         match ended {
-            Ok((_, Ok(status))) if status.leader == Some(status.answered_by) => return Ok(status),
-            Ok((_, Ok(status))) => {
+            Ok((_, Ok(found))) if found.0.leader == Some(found.0.answered_by) => return Ok(found),
+            Ok((_, Ok((status, codes)))) => {
                 let others = status.metadata.iter().filter(|server| server.id != status.answered_by);
                 let mut is_referred = false;
                 for server in others.filter(|server| !server.address.ip().is_unspecified()) {
@@ -56,7 +100,7 @@ pub async fn ask_cluster(
                 if best.is_none() {
                     let timeout = if is_referred { REFERRAL_TIMEOUT } else { LEADER_PATIENCE };
                     deadline = deadline.min(Instant::now() + timeout);
-                    best = Some(status);
+                    best = Some((into_stale(status), codes));
                 }
             }
             Ok((_, Err(why))) if best.is_none() && protocol::access::is_revoked_message(&why) => {
@@ -66,7 +110,7 @@ pub async fn ask_cluster(
             Err(_) => {}
         }
     }
-    best.map(into_stale).ok_or_else(|| match problems.as_slice() {
+    best.ok_or_else(|| match problems.as_slice() {
         [] => format!("no metadata server answered within {} ms", patience.as_millis()),
         problems => format!("no metadata server answered: {}", problems.join("; ")),
     })
@@ -112,7 +156,7 @@ pub async fn ask_leader(
 }
 
 /// Gives a server that listens on every address the one at which it has answered.
-pub(super) fn located(mut status: ClusterStatus, address: SocketAddr) -> ClusterStatus {
+fn located(mut status: ClusterStatus, address: SocketAddr) -> ClusterStatus {
     let own = status.metadata.iter_mut().find(|server| server.id == status.answered_by);
     own.filter(|own| own.address.ip().is_unspecified()).into_iter().for_each(|own| own.address = address);
     status
@@ -122,9 +166,7 @@ async fn ask(endpoint: &Endpoint, address: SocketAddr) -> Result<ClusterStatus, 
     let link = MetaLink::open(endpoint, address, drop).await.map_err(|error| error.to_string())?;
     match link.call(&MetaRequest::Status).await {
         Ok(Ok(MetaReply::Status(status))) => Ok(located(status, address)),
-        Ok(Ok(_)) => {
-            Err("it gave an answer of the wrong kind; compare the versions of both sides".to_owned())
-        }
+        Ok(Ok(_)) => Err(WRONG_KIND.to_owned()),
         Ok(Err(error)) => Err(error.to_string()),
         Err(error) => Err(error.to_string()),
     }

@@ -47,6 +47,17 @@ pub struct Summary {
     pub bytes: u64,
 }
 
+impl std::fmt::Display for Summary {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { head: BackupHead { revision, generation, zxid: (epoch, counter), .. }, rows, bytes } =
+            self;
+        write!(
+            f,
+            "revision {revision} of generation {generation}, zxid {epoch}.{counter}, {rows} entries, {bytes} bytes"
+        )
+    }
+}
+
 /// Counts and sums what has passed.
 #[derive(Clone, Debug, Default)]
 struct Tally {

@@ -41,6 +41,9 @@ const REMOVED_MAX: usize = 64;
 /// 2026-01-01 in seconds since 1970, from where on numbers are handed out to restores by the clock.
 const CLOCK_FROM: i64 = 1_767_225_600;
 
+/// The first format of the state that records a reprieve.
+const REPRIEVE_FORMAT: u32 = 12;
+
 /// One server's directory.
 #[derive(Clone, Debug)]
 pub struct Home {
@@ -84,6 +87,14 @@ pub struct Restored {
     pub set_aside: Vec<PathBuf>,
 }
 
+impl Restored {
+    /// Advice about [`Succession::REPRIEVE_S`], unless the backup's state is too old to record a reprieve.
+    pub fn reprieve_advice(&self) -> Option<&'static str> {
+        (self.backup.head.state_format >= REPRIEVE_FORMAT)
+            .then_some("If there is a newer backup, restore it within a day, and before any file is changed.")
+    }
+}
+
 /// A number larger than any that came from `number` in an earlier life: by 2⁴⁰ at least, and beyond 2²⁸ per second
 /// since 2026, so that also the same backup, restored a second time, leads to others.
 ///
@@ -99,6 +110,9 @@ pub fn raise(number: u64, backup: &BackupHead, now: Timestamp) -> u64 {
 }
 
 impl Restore {
+    /// The name of the subdirectory that keeps a server from starting while its state is being replaced.
+    pub const MARKER: &str = RESTORING;
+
     /// Makes the directories.
     ///
     /// # Errors

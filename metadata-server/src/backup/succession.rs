@@ -29,6 +29,9 @@ pub struct Succession {
 }
 
 impl Succession {
+    /// The [reprieve](Self::reprieve_s) that zabfs's commands give.
+    pub const REPRIEVE_S: u32 = 86_400;
+
     /// The number of the new generation.
     pub fn generation(&self, backup: &BackupHead) -> u64 {
         backup.generation.max(self.seen.generation).saturating_add(1)

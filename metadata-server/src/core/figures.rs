@@ -47,7 +47,8 @@ impl<D: Disk, T> Core<D, T> {
 
     /// The status that a client would get.
     pub(crate) fn cluster_status(&mut self, quorum: &mut dyn Broadcast, now: Now) -> ClusterStatus {
-        self.turn(quorum, now).in_cluster(|features, cx| status::cluster_status(cx, features.sources(), true))
+        self.turn(quorum, now)
+            .in_cluster(|features, cx| status::cluster_status(cx, features.sources(), true).0)
     }
 
     pub(crate) fn cold_status(&mut self, quorum: &mut dyn Broadcast, now: Now) -> protocol::cold::Status {

@@ -42,8 +42,8 @@ pub trait Broadcast {
         zab::Health::default()
     }
 
-    /// Leader: a sentence for each follower that is catching up from the disk.
-    fn catching_up(&self) -> Vec<String> {
+    /// Leader: a warning and its code for each follower that is catching up from the disk.
+    fn catching_up(&self) -> Vec<(String, Option<protocol::diagnosis::Code>)> {
         Vec::new()
     }
 

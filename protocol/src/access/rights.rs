@@ -298,6 +298,7 @@ impl Rights {
             monitor::Request::Report(_)
             | monitor::Request::SuggestWriteThrough
             | monitor::Request::StateSize => row(Clients, Reads, Unrestricted),
+            monitor::Request::Status => row(Anyone, Reads, Guarded),
             monitor::Request::Versions => row(Clients, Reads, Guarded),
             monitor::Request::Overview(_)
             | monitor::Request::StaleSessions

@@ -69,8 +69,8 @@ impl Memory {
         }
         // The directory may belong to another user than this process, who could have put a link there.
         _ = fs::remove_file(&draft);
-        let (Mark { restored_at, generation, revision, term }, mut file) = (mark, File::create_new(&draft)?);
-        file.write_all(format!("1 {cluster} {restored_at} {generation} {revision} {term}\n").as_bytes())?;
+        let mut file = File::create_new(&draft)?;
+        file.write_all(mark.to_text(cluster).as_bytes())?;
         file.sync_all()?;
         fs::rename(draft, dir.join(FILE))?;
         directory.sync_all()
@@ -78,11 +78,23 @@ impl Memory {
 }
 
 fn read(dir: &Path, cluster: ClusterId) -> Option<Mark> {
-    let text = crate::text::read(&dir.join(FILE)).ok()?;
-    let words = text.strip_prefix(&format!("1 {cluster} "))?.split_whitespace();
-    let numbers: Vec<u64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
-    let [restored_at, generation, revision, term] = numbers[..] else { return None };
-    Some(Mark { restored_at, generation, revision, term }).filter(|mark| mark.is_plausible())
+    Mark::from_text(&crate::text::read(&dir.join(FILE)).ok()?, cluster)
+}
+
+impl Mark {
+    /// The contents of its [`FILE`].
+    pub fn to_text(self, cluster: ClusterId) -> String {
+        let Self { restored_at, generation, revision, term } = self;
+        format!("1 {cluster} {restored_at} {generation} {revision} {term}\n")
+    }
+
+    /// The mark in a [`FILE`]. `None` if that is damaged, or of another cluster.
+    pub fn from_text(text: &str, cluster: ClusterId) -> Option<Self> {
+        let words = text.strip_prefix(&format!("1 {cluster} "))?.split_whitespace();
+        let numbers: Vec<u64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
+        let [restored_at, generation, revision, term] = numbers[..] else { return None };
+        Some(Self { restored_at, generation, revision, term }).filter(|mark| mark.is_plausible())
+    }
 }
 
 #[cfg(test)]

@@ -51,13 +51,17 @@ impl Authority {
         if let Some(path) = [&certificate_path, &key_path].into_iter().find(|path| path.exists()) {
             return Err(IdentityError::Exists { path: path.clone() });
         }
+        let authority = Authority::generate(cluster)?;
+        authority.write_to(dir).map(|()| authority)
+    }
+
+    /// Makes an authority for a new cluster, in memory.
+    ///
+    /// # Errors
+    /// The system has no random source.
+    pub fn generate(cluster: ClusterId) -> Result<Authority, IdentityError> {
         let key = KeyPair::generate()?;
-        let certificate = ca_params(cluster)?.self_signed(&key)?;
-        create_directory(dir)?;
-        // The key first: a certificate whose key is missing would look like a finished authority.
-        write_atomically(&key_path, &key.serialize_pem(), Access::OwnerOnly)?;
-        write_atomically(&certificate_path, &certificate.pem(), Access::Everyone)?;
-        Authority::from_pem(certificate.pem(), &key.serialize_pem())
+        Authority::from_pem(ca_params(cluster)?.self_signed(&key)?.pem(), &key.serialize_pem())
     }
 
     /// Opens the authority in `dir`.
@@ -165,6 +169,7 @@ impl Authority {
             return Err(IdentityError::Exists { path: key_path });
         }
         create_directory(dir)?;
+        // The key first: a certificate whose key is missing would look like a finished authority.
         write_atomically(&key_path, &self.export().key, Access::OwnerOnly)?;
         write_atomically(&dir.join(CA_FILE), &self.certificate_pem, Access::Everyone)
     }

@@ -28,6 +28,22 @@ impl PendingKey {
         Ok(Self(key))
     }
 
+    /// A new private key, as PEM.
+    ///
+    /// # Errors
+    /// The system has no random source.
+    pub fn generate_pem() -> Result<String, IdentityError> {
+        Ok(KeyPair::generate()?.serialize_pem())
+    }
+
+    /// The key in this text.
+    ///
+    /// # Errors
+    /// It does not parse.
+    pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
+        Ok(Self(KeyPair::from_pem(pem)?))
+    }
+
     /// SubjectPublicKeyInfo, as DER.
     pub fn public(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
@@ -70,6 +86,14 @@ impl Certificate {
 }
 
 impl Identity {
+    /// Checks a certificate (PEM) that is to replace this one.
+    ///
+    /// # Errors
+    /// It is no renewal of this certificate.
+    pub fn check_renewal(&self, certificate: &str) -> Result<(), IdentityError> {
+        self.accept_renewal(certificate).map(drop)
+    }
+
     /// Replaces the certificate in `dir`, from which this identity was loaded. Running processes pick it up.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! The cluster as `zabfs status` shows it.
 
 use super::{BalanceStatus, ClientInfo, PoolStatus, Space};
+use crate::diagnosis::Problem;
 use crate::id::{DataServerId, MapEpoch, MetadataServerId, Revision, SessionId};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -155,36 +156,42 @@ pub struct ClusterStatus {
 impl ClusterStatus {
     /// What is not as it should be, in sentences; nothing if the cluster is well.
     pub fn problems(&self) -> Vec<String> {
+        self.typed_problems().iter().map(ToString::to_string).collect()
+    }
+
+    /// As [`problems`](Self::problems), as typed values.
+    pub fn typed_problems(&self) -> Vec<Problem<'_>> {
         let mut problems = Vec::new();
         match self.leader {
-            None => problems.push("no metadata server leads".to_owned()),
-            Some(leader) if leader != self.answered_by => {
-                problems.push(format!("metadata server {leader} leads and does not answer"));
-            }
+            None => problems.push(Problem::NoLeader),
+            Some(leader) if leader != self.answered_by => problems.push(Problem::LeaderSilent(leader)),
             Some(_) => {}
         }
-        problems.extend(self.away(|_| true));
+        problems.extend(self.absences(|_| true));
         problems.extend(self.data.iter().filter(|server| server.up).filter_map(|server| {
             let silent_ms = server.silent_ms.filter(|ms| *ms > SILENCE_MS_MAX)?;
-            Some(format!("data server {} has not reported for {} s", server.id, silent_ms / 1000))
+            Some(Problem::DataSilent(server.id, silent_ms / 1000))
         }));
         let unclean = self.groups.iter().filter(|(state, _)| state != "active+clean");
-        problems.extend(unclean.map(|(state, count)| format!("{count} placement groups are {state}")));
+        problems.extend(unclean.map(|(state, count)| Problem::Groups(state, *count)));
         if self.scrub.undecided > 0 {
-            problems.push(format!("{} objects have no copy that is known to be right", self.scrub.undecided));
+            problems.push(Problem::Undecided(self.scrub.undecided));
         }
-        problems.extend(self.warnings.iter().cloned());
+        problems.extend(self.warnings.iter().map(|warning| Problem::Warning(warning)));
         problems
     }
 
     /// Servers that should be there and are not, in sentences; of the data servers those that `is_missed`.
     pub fn away(&self, is_missed: impl Fn(&DataServerStatus) -> bool) -> Vec<String> {
+        self.absences(is_missed).iter().map(ToString::to_string).collect()
+    }
+
+    fn absences(&self, is_missed: impl Fn(&DataServerStatus) -> bool) -> Vec<Problem<'_>> {
         let is_away =
             |server: &&MetadataServerStatus| ["unreachable", "looking"].contains(&server.role.as_str());
-        let metadata = self.metadata.iter().filter(is_away);
-        let metadata = metadata.map(|server| format!("metadata server {} is {}", server.id, server.role));
+        let metadata = self.metadata.iter().filter(is_away).map(Problem::MetadataAway);
         let data = self.data.iter().filter(|server| !server.up && is_missed(server));
-        metadata.chain(data.map(|server| format!("data server {} is down", server.id))).collect()
+        metadata.chain(data.map(|server| Problem::DataDown(server.id))).collect()
     }
 }
 

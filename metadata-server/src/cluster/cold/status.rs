@@ -5,6 +5,7 @@ use crate::cluster::{Context, map};
 use crate::state::StoreError;
 use crush::CrushMap;
 use protocol::cold::{Disks, PoolState, Status};
+use protocol::diagnosis::{Code, Codes};
 use protocol::map::{ClusterMap, PgConfig};
 use protocol::meta::ClusterStatus;
 use protocol::{DataServerId, PoolId};
@@ -73,18 +74,23 @@ pub(crate) fn is_awaited(cx: &Context<'_>, server: DataServerId) -> bool {
 }
 
 /// Adds the stripes to a leader's status. A group that is not counted yet counts as an object to copy.
-pub(crate) fn amend_status(cx: &Context<'_>, crush: &CrushMap, status: &mut ClusterStatus) {
+pub(crate) fn amend_status(
+    cx: &Context<'_>,
+    crush: &CrushMap,
+    status: &mut ClusterStatus,
+    codes: &mut Codes,
+) {
     let cold = if cx.replica.is_leader() { cold_status(cx).unwrap_or_default() } else { Status::default() };
     for pool in &mut status.pools {
         let Some(state) = cold.pools.get(&pool.id) else { continue };
         pool.bytes += state.tally.coded;
         status.recovering += state.tally.unclean + u64::from(state.uncounted);
-        status.warnings.extend(stripe_warnings(state));
+        status.warnings.extend(stripe_warnings(state, codes));
         status.warnings.extend(policy_warning(cx.replica.machine.map(), crush, pool.id, state));
     }
 }
 
-fn stripe_warnings(PoolState { name, tally, spare, .. }: &PoolState) -> Vec<String> {
+fn stripe_warnings(PoolState { name, tally, spare, .. }: &PoolState, codes: &mut Codes) -> Vec<String> {
     let (files, (disks, _)) = (PoolState::UNREADABLE, spare.unwrap_or_default());
     // Stripes that lack fragments have their own warning.
     let is_crowded = tally.degraded == 0 && disks > 0 && tally.spare_domains.contains_key(&0);
@@ -93,25 +99,28 @@ fn stripe_warnings(PoolState { name, tally, spare, .. }: &PoolState) -> Vec<Stri
             if is_crowded { tally.misplaced } else { 0 },
             "are misplaced, and some would not survive the loss of one failure domain; if that lasts, add disks or delete files"
                 .to_owned(),
+            None,
         ),
         (
             tally.lost,
             format!(
                 "have too few fragments left, and give I/O errors, unless a disk turns up for 'zabfs disk add --take-back' or 'zabfs data take-back'; {files}"
             ),
+            Some(Code::Unreadable),
         ),
         (
             tally.unavailable,
             format!(
                 "wait for data servers that are down: start those, or give them up with 'zabfs data lost'; {files}"
             ),
+            Some(Code::Unreadable),
         ),
-        (tally.degraded, format!("lack fragments; further disks that the worst stripe can lose: {disks}")),
+        (tally.degraded, format!("lack fragments; further disks that the worst stripe can lose: {disks}"), None),
     ];
-    let warning = |(bytes, state): (u64, String)| {
-        format!("{} MiB of cold data in pool '{name}' {state}", bytes.div_ceil(1 << 20))
+    let warning = |(bytes, state, code): (u64, String, Option<Code>)| {
+        codes.note(code, format!("{} MiB of cold data in pool '{name}' {state}", bytes.div_ceil(1 << 20)))
     };
-    all.into_iter().filter(|(bytes, _)| *bytes > 0).map(warning).collect()
+    all.into_iter().filter(|(bytes, ..)| *bytes > 0).map(warning).collect()
 }
 
 fn policy_warning(map: &ClusterMap, crush: &CrushMap, id: PoolId, state: &PoolState) -> Option<String> {

@@ -1,6 +1,7 @@
 //! Troubles that other processes keep reporting. Each is a warning until its reports end.
 
 use protocol::DataServerId;
+use protocol::diagnosis::{Code, Codes};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A complaint holds for so many milliseconds.
@@ -58,7 +59,8 @@ impl Complaints {
         self.all.keys()
     }
 
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        self.all.values().map(|(_, warning)| warning.clone()).collect()
+    pub(crate) fn warnings(&self, codes: &mut Codes) -> Vec<String> {
+        let code = |subject: &Subject| matches!(subject, Subject::NewerHistory(_)).then_some(Code::Outdated);
+        self.all.iter().map(|(subject, (_, warning))| codes.note(code(subject), warning.clone())).collect()
     }
 }

@@ -72,7 +72,7 @@ pub(crate) fn expire_complaints(cx: &mut Context<'_>) {
     }
 }
 
-pub(super) fn quorum_warnings(cx: &Context<'_>) -> Vec<String> {
+pub(super) fn quorum_warnings(cx: &Context<'_>, codes: &mut protocol::diagnosis::Codes) -> Vec<String> {
     let zab::Health { elections, timeout_ms, slow, hung, .. } = cx.quorum.health();
     let hung = hung.into_iter().map(|id| {
         format!(
@@ -92,5 +92,6 @@ pub(super) fn quorum_warnings(cx: &Context<'_>) -> Vec<String> {
              leader: check their load and network, or raise that with 'zabfs config set election_timeout'"
         )
     });
-    hung.chain(slow).chain(elections).chain(cx.quorum.catching_up()).collect()
+    let catching_up = cx.quorum.catching_up().into_iter().map(|(warning, code)| codes.note(code, warning));
+    hung.chain(slow).chain(elections).chain(catching_up).collect()
 }

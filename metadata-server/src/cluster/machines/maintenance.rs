@@ -5,6 +5,7 @@ use crate::replica::AnyReplica;
 use crate::state::key::{self, Key};
 use crate::state::{Result, StoreError, View, encode, load};
 use protocol::DataServerId;
+use protocol::diagnosis::{Code, Codes};
 use protocol::meta::MetaError;
 use protocol::monitor::{self, Maintenance};
 
@@ -44,9 +45,12 @@ pub(crate) fn maintain(txn: &mut dyn Transaction, host: &str, on: bool) -> Resul
 }
 
 /// One warning for each host in maintenance, so that none is forgotten.
-pub(crate) fn maintenance_warnings(cx: &Context<'_>) -> Vec<String> {
+pub(crate) fn maintenance_warnings(cx: &Context<'_>, codes: &mut Codes) -> Vec<String> {
     let hosts = hosts(&cx.replica.machine.committed()).unwrap_or_default();
-    hosts.keys().map(|host| monitor::maintenance_warning(host)).collect()
+    hosts
+        .keys()
+        .map(|host| codes.note(Code::Maintenance(host.clone()), monitor::maintenance_warning(host)))
+        .collect()
 }
 
 /// The data servers whose hosts are in maintenance, or are about to be.

@@ -87,8 +87,11 @@ impl Recorder {
 
 fn conditions(cx: &Context<'_>, sources: Sources<'_>, summary: Summary) -> Result<Conditions, StoreError> {
     let stops = summary.stop_warnings.clone();
-    let (state, status, mut all) =
-        (cx.replica.machine.committed(), describe(cx, sources, summary), Conditions::default());
+    let (state, status, mut all) = (
+        cx.replica.machine.committed(),
+        describe(cx, sources, summary, &mut Default::default()),
+        Conditions::default(),
+    );
     describe_servers(cx, &status, &machines::metadata_hosts(&state)?, &mut all);
     describe_groups(&status, &mut all);
     let values = settings::values(&state)?;

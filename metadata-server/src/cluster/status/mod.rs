@@ -15,6 +15,7 @@ use crate::cluster::pools::{self, failure_domain, rule_name};
 use crate::cluster::{Context, cold, machines, map, space};
 use crate::state::DEFAULT_POOL;
 use crush::CrushMap;
+use protocol::diagnosis::{Code, Codes};
 use protocol::meta::{
     ClusterStatus, DataServerStatus, MetadataMember, MetadataServerStatus, PoolStatus, Refusals,
     SERVER_DOMAIN,
@@ -32,17 +33,23 @@ pub(crate) fn cluster_status(
     cx: &mut Context<'_>,
     sources: Sources<'_>,
     shows_mounts: bool,
-) -> ClusterStatus {
+) -> (ClusterStatus, Codes) {
     let mut summary = cx.ask(|namespace, visit| namespace.summary(visit));
     if !shows_mounts {
         (summary.sessions, summary.stop_warnings, summary.recall_warnings) = Default::default();
     }
-    let mut status = describe(cx, sources, summary);
-    cold::amend_status(cx, &sources.0.committed_crush(cx), &mut status);
-    status
+    let mut codes = Codes::default();
+    let mut status = describe(cx, sources, summary, &mut codes);
+    cold::amend_status(cx, &sources.0.committed_crush(cx), &mut status, &mut codes);
+    (status, codes)
 }
 
-fn describe(cx: &Context<'_>, (planner, failovers, disks): Sources<'_>, summary: Summary) -> ClusterStatus {
+fn describe(
+    cx: &Context<'_>,
+    (planner, failovers, disks): Sources<'_>,
+    summary: Summary,
+    codes: &mut Codes,
+) -> ClusterStatus {
     let map = cx.replica.machine.map();
     let progress = cx.replica.machine.progress();
     let reports = &cx.servers.reports;
@@ -102,19 +109,22 @@ fn describe(cx: &Context<'_>, (planner, failovers, disks): Sources<'_>, summary:
         refusals: Refusals { requests: cx.replica.refused.get(), ..cx.quorum.refusals() },
         full_ratios: ratios,
         warnings: [
-            cx.replica.outdated.as_ref().map_or_else(|| cx.complaints.warnings(), |why| vec![why.clone()]),
+            match &cx.replica.outdated {
+                Some(why) => vec![codes.note(Code::Outdated, why.clone())],
+                None => cx.complaints.warnings(codes),
+            },
             machines::shutdown_warnings(cx),
-            space_warnings(cx, ratios),
+            space_warnings(cx, ratios, codes),
             Vec::from_iter(space::rebuild_warning(cx, &crush)),
             placement_warnings(cx, &crush),
-            group_warnings(cx, planner),
+            group_warnings(cx, planner, codes),
             vote_warnings(cx),
             setup_warnings(cx, &crush),
-            machines::maintenance_warnings(cx),
+            machines::maintenance_warnings(cx, codes),
             failovers.failover_warnings(),
             pools::autoscale_warnings(cx, &crush),
             summary.stop_warnings,
-            health::quorum_warnings(cx),
+            health::quorum_warnings(cx, codes),
             disks.disk_warnings(cx),
             summary.recall_warnings,
             summary.snapshot_warnings,

@@ -5,6 +5,7 @@ use crate::cluster::placement::Planner;
 use crate::cluster::{Context, machines};
 use crate::replica::REFUSED;
 use crush::CrushMap;
+use protocol::diagnosis::{Code, Codes};
 use protocol::map::Pool;
 use protocol::meta::{DataServerReport, FullRatios, MetadataMember};
 use protocol::{DataServerId, MetadataServerId};
@@ -32,7 +33,7 @@ pub(super) fn vote_warnings(cx: &Context<'_>) -> Vec<String> {
         }).collect()
 }
 
-pub(super) fn space_warnings(cx: &Context<'_>, ratios: FullRatios) -> Vec<String> {
+pub(super) fn space_warnings(cx: &Context<'_>, ratios: FullRatios, codes: &mut Codes) -> Vec<String> {
     let map = cx.replica.machine.map();
     let warning = |(id, report): (&DataServerId, &DataServerReport)| {
         let is_up = map.data_servers.get(id).is_some_and(|server| server.up);
@@ -44,15 +45,16 @@ pub(super) fn space_warnings(cx: &Context<'_>, ratios: FullRatios) -> Vec<String
             let (used, room) = map::shared_room(&cx.servers.reports, map, report.disk?);
             return (used > 0 && used >= ratios.nearfull_at(room)).then(|| {
                 let percent = used as f64 * 100.0 / room as f64;
-                let state = if used >= ratios.full_at(room) { "full" } else { "nearly full" };
-                format!("data server {id} is {state} ({percent:.1} % of what its file system has room for); delete files or add data servers")
+                let (state, code) = if used >= ratios.full_at(room) { ("full", Some(Code::Full)) } else { ("nearly full", None) };
+                codes.note(code, format!("data server {id} is {state} ({percent:.1} % of what its file system has room for); delete files or add data servers"))
             });
         }
         Some(if report.used >= ratios.full_at(report.capacity) {
-            format!(
+            let warning = format!(
                 "data server {id} is full ({percent:.1} %): writes that need space on it are refused with ENOSPC; delete \
                  files, add data servers or take it out"
-            )
+            );
+            codes.note(Code::Full, warning)
         } else if report.used >= ratios.backfill_until(report.capacity) {
             format!(
                 "data server {id} is nearly full ({percent:.1} %), and recovery may have to wait for room there; delete files or add \
@@ -93,7 +95,7 @@ pub(super) fn placement_warnings(cx: &Context<'_>, crush: &CrushMap) -> Vec<Stri
 }
 
 /// What keeps groups from being well, and does not show in their states.
-pub(super) fn group_warnings(cx: &Context<'_>, planner: &Planner) -> Vec<String> {
+pub(super) fn group_warnings(cx: &Context<'_>, planner: &Planner, codes: &mut Codes) -> Vec<String> {
     let map = cx.replica.machine.map();
     let crowded = planner.crowded().iter().filter(|_| cx.replica.is_leader()).filter_map(|(pool, groups)| {
         let Pool { name, size, .. } = map.pools.get(pool)?;
@@ -130,5 +132,5 @@ pub(super) fn group_warnings(cx: &Context<'_>, planner: &Planner) -> Vec<String>
              or mount that, and run 'zabfs disk add' for it; or give them up with 'zabfs data lost {id}'"
         ),
     });
-    crowded.chain(cut_off).chain(replaced).collect()
+    crowded.chain(cut_off).chain(replaced.map(|warning| codes.note(Code::StoreMissing, warning))).collect()
 }

@@ -50,8 +50,9 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.authorize_call(client, &request)?;
         let is_for_any_server = matches!(
             request,
-            Request::Monitor(monitor::Request::Clock | monitor::Request::StateSize)
-                | Request::PreferMapChanges
+            Request::Monitor(
+                monitor::Request::Clock | monitor::Request::StateSize | monitor::Request::Status
+            ) | Request::PreferMapChanges
         );
         if !is_for_any_server && !self.core.is_leader() {
             return Err(self.not_leader());
@@ -184,6 +185,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let reply = match request {
             Request::Clock => Reply::Clock(self.now.wall),
             Request::StateSize => Reply::StateSize(self.core.replica.state_size),
+            Request::Status => {
+                let shows_mounts = self.sees_cluster(client)?;
+                let (status, codes) = self
+                    .in_cluster(|all, cx| cluster::status::cluster_status(cx, all.sources(), shows_mounts));
+                Reply::Status(Box::new(status), codes)
+            }
             Request::Report(activity) => {
                 self.in_tree(|all, cx| all.activities.take_activity(cx, client, activity))?
             }

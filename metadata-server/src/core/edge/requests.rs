@@ -64,7 +64,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             MetaRequest::BackupNext => Ok(Next::HandOver(Handover::BackupNext)),
             MetaRequest::Status => {
                 let shows_mounts = self.sees_cluster(client)?;
-                let status =
+                let (status, _) =
                     self.in_cluster(|all, cx| status::cluster_status(cx, all.sources(), shows_mounts));
                 Ok(Next::Reply(MetaReply::Status(status)))
             }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use protocol::MetadataServerId;
+use protocol::diagnosis::Code;
 use protocol::version::ARCHIVE;
 use zab::{ArchiveRead, Entry, PeerId, Zxid};
 
@@ -37,18 +39,27 @@ impl Quorum {
     }
 
     /// Leader: a sentence for each follower that is catching up.
-    pub(crate) fn catching_up(&self) -> Vec<String> {
+    pub(crate) fn catching_up(&self) -> Vec<(String, Option<Code>)> {
         let (connected, mut all) = (self.inner.network.connected(), self.inner.catch_ups.borrow_mut());
         let peer = self.inner.peer.borrow();
         let (pins, in_sync) =
             (BTreeMap::from_iter(peer.archive_pins()), BTreeMap::from_iter(peer.followers()));
         all.retain(|id, _| pins.contains_key(id) || !in_sync.contains_key(id));
         let present = all.iter().filter(|(id, _)| connected.contains(id));
-        present.map(|(id, catch_up)| format!("metadata server {id} {}", catch_up.describe())).collect()
+        let warning = |(id, catch_up): (&PeerId, &CatchUp)| {
+            let code = catch_up.advances().then_some(Code::CatchingUp(MetadataServerId(id.0)));
+            (format!("metadata server {id} {}", catch_up.describe()), code)
+        };
+        present.map(warning).collect()
     }
 }
 
 impl CatchUp {
+    /// False while the follower's disk has no room for the state.
+    fn advances(&self) -> bool {
+        !matches!(self, CatchUp::State { progress, .. } if progress.lacks.load(Ordering::Relaxed) > 0)
+    }
+
     fn describe(&self) -> String {
         let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
         match self {
