@@ -1,14 +1,10 @@
 //! `zabfs data balance`: moves replicas from fuller data servers to emptier ones.
 
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
-use crate::pool_command::nonce;
-use anyhow::bail;
 use clap::{Args, ValueEnum};
 use fs_client::status_text::share;
-use protocol::meta::{
-    BALANCE_MOVES_MAX, BalanceOrder, BalanceReport, MetaReply, MetaRequest, PoolBalance, Shares,
-};
+use protocol::meta::{BALANCE_MOVES_MAX, BalanceOrder, BalanceReport, PoolBalance, Shares};
 
 /// Move replicas from fuller data servers to emptier ones
 #[derive(Debug, Args)]
@@ -51,10 +47,7 @@ impl BalanceCommand {
             (.., true) => BalanceOrder::Plan { moves_max },
             _ => BalanceOrder::Apply { moves_max },
         };
-        let request = MetaRequest::Balance { nonce: nonce()?, order };
-        let MetaReply::Balanced(report) = Admin::new(&self.client)?.ask(&request).await? else {
-            bail!(WRONG_KIND);
-        };
+        let report = Admin::new(&self.client)?.balance(order).await?;
         if self.json {
             println!("{}", serde_json::to_string_pretty(&report)?);
         } else {

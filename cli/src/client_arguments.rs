@@ -1,8 +1,8 @@
 //! What every command that acts as a client takes: which cluster, and as whom.
 
 use crate::address::Seeds;
-use crate::cluster_file::{ClusterFile, ServerEntry};
-use crate::machine::{CLUSTER_FILE, DEFAULT_DIR};
+use crate::cluster_file::{CLUSTER_FILE, ClusterFile, ServerEntry, metadata_addresses};
+use admin::DEFAULT_DIR;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use protocol::transport::{HostPort, Resolver};
@@ -57,8 +57,8 @@ impl ClientArguments {
         let dir = self.directory();
         let (given, data, mut warnings) = match (&dir, self.metadata.as_slice()) {
             (Some(dir), []) => {
-                let (file, warnings) = ClusterFile::read_with_warnings(&dir.join("cluster.json"))?;
-                (file.metadata_addresses(), file.data, warnings)
+                let (file, warnings) = ClusterFile::read(&dir.join("cluster.json"))?;
+                (metadata_addresses(&file), file.data, warnings)
             }
             (None, []) => {
                 bail!(

@@ -1,22 +1,17 @@
 //! `zabfs data`: data servers of a cluster, as an administrator sees and moves them.
 
-use crate::admin::{Admin, host_cell, with_hosts};
+use crate::admin_client::{Admin, host_cell, with_hosts};
 use crate::balance_command::BalanceCommand;
 use crate::client_arguments::ClientArguments;
 use crate::lost_command::{LostCommand, SalvageCommand};
-use crate::progress::Progress;
-use crate::recovery_command::{LOOK_EVERY, left};
-use crate::{cold, runtime};
-use anyhow::bail;
+use crate::{admin_client, procedure, runtime};
+use admin::{Command, Mode};
 use clap::{Args, Subcommand};
 use fs_client::status_text::bytes;
 use protocol::DataServerId;
-use protocol::meta::{ClusterStatus, DataServerStatus, FullRatios, MetaRequest};
+use protocol::meta::FullRatios;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
-
-/// A server that is out and whose groups have nowhere else to go is given up after this.
-const STUCK_AFTER: Duration = Duration::from_secs(30);
+use std::time::Duration;
 
 /// Data servers: list, take out, empty, remove
 #[derive(Debug, Subcommand)]
@@ -73,7 +68,7 @@ impl RatioCommand {
         let admin = Admin::new(&self.client)?;
         let mut ratios = admin.status().await?.full_ratios;
         change(&mut ratios, self.ratio);
-        admin.ask(&MetaRequest::SetFullRatios(ratios)).await?;
+        admin.set_full_ratios(ratios).await?;
         let share = |part| f64::from(part) / f64::from(FullRatios::ONE);
         println!("nearfull_ratio {}, full_ratio {}", share(ratios.nearfull), share(ratios.full));
         Ok(())
@@ -145,7 +140,7 @@ impl ListCommand {
     async fn run(self) -> anyhow::Result<()> {
         let admin = Admin::new(&self.client)?;
         let status = admin.status().await?;
-        let hosts = admin.hosts(&status).await.data;
+        let hosts = admin_client::hosts(&admin, &status).await.data;
         if self.json {
             println!("{}", with_hosts(&status.data, |server| hosts.get(&server.id))?);
             return Ok(());
@@ -179,27 +174,23 @@ impl ListCommand {
 impl ServerCommand {
     async fn set_in(self, in_cluster: bool) -> anyhow::Result<()> {
         let server = DataServerId(self.id);
-        Admin::new(&self.client)?.ask(&MetaRequest::SetIn { server, in_cluster }).await?;
+        Admin::new(&self.client)?.set_in(server, in_cluster).await?;
         println!("data server {server} is {}", if in_cluster { "in" } else { "out" });
         Ok(())
     }
 
     async fn remove(self) -> anyhow::Result<()> {
-        let server = DataServerId(self.id);
-        let admin = Admin::new(&self.client)?;
-        // The leader refuses while groups count their stripes.
-        cold::stripes(&admin).await?;
-        admin.ask(&MetaRequest::RemoveDataServer { server }).await?;
-        println!(
-            "data server {server} is removed; a process that still runs for it stops, and its store is refused unless you run \
-             'zabfs data take-back {server}' or 'zabfs disk add --take-back'"
-        );
-        Ok(())
+        procedure::on_cluster(
+            Command::RemoveDataServer { server: DataServerId(self.id) },
+            &self.client,
+            Mode::Apply,
+        )
+        .await
     }
 
     async fn take_back(self) -> anyhow::Result<()> {
         let server = DataServerId(self.id);
-        Admin::new(&self.client)?.fleet(protocol::fleet::Request::TakeBack(server)).await?;
+        Admin::new(&self.client)?.take_back(server).await?;
         println!("data server {server} may start with its store again, which overrides nothing newer");
         Ok(())
     }
@@ -209,7 +200,7 @@ impl ClassCommand {
     async fn run(self) -> anyhow::Result<()> {
         let (server, class) = (DataServerId(self.server.id), self.class);
         let admin = Admin::new(&self.server.client)?;
-        admin.ask(&MetaRequest::SetClass { server, class: class.clone() }).await?;
+        admin.set_class(server, class.clone()).await?;
         match class {
             Some(class) => println!("data server {server} has a device of class {class}"),
             None => println!("data server {server} has a device of no class"),
@@ -220,92 +211,11 @@ impl ClassCommand {
 
 impl DrainCommand {
     async fn run(self) -> anyhow::Result<()> {
-        let id = DataServerId(self.server.id);
-        let admin = Admin::new(&self.server.client)?;
-        let stripes = cold::stripes(&admin).await?;
-        let (status, forecast) =
-            (admin.leader_status().await?, crate::machine::forecast(&admin, &[id]).await?);
-        let checked = (stripes.can_do_without(&[id]).and(stripes.has_places_without(&[id])))
-            .and(stripes.has_room_without(&[id], &status, &forecast.growth));
-        if let Err(why) = checked {
-            bail!("{why}. Nothing was changed");
-        }
-        admin.ask(&MetaRequest::SetIn { server: id, in_cluster: false }).await?;
-        wait_until_empty(&admin, id, self.timeout).await
-    }
-}
-
-/// Waits until a server that is out belongs to no placement group and holds no fragment; at most `timeout` seconds.
-pub(crate) async fn wait_until_empty(
-    admin: &Admin,
-    id: DataServerId,
-    timeout: Option<u64>,
-) -> anyhow::Result<()> {
-    let begin = Instant::now();
-    let mut progress = Progress::new();
-    let mut moved = (u64::MAX, begin);
-    loop {
-        let is_late = || timeout.is_some_and(|seconds| begin.elapsed() >= Duration::from_secs(seconds));
-        let status = match admin.leader_status().await {
-            Ok(status) => status,
-            // Waiting does not cure a certificate.
-            Err(error) if is_late() || error.is::<crate::admin::Rejected>() => return Err(error),
-            Err(error) => {
-                progress.show(0, &error.to_string());
-                tokio::time::sleep(LOOK_EVERY).await;
-                moved = (u64::MAX, Instant::now());
-                continue;
-            }
+        let command = Command::Drain {
+            server: DataServerId(self.server.id),
+            timeout: self.timeout.map(Duration::from_secs),
         };
-        let server = find(&status, id)?;
-        if server.groups == 0 {
-            cold::wait_until_empty(admin, id, &mut progress, is_late).await?;
-            progress.end(&format!("data server {id} holds no placement group any more: it can be removed"));
-            return Ok(());
-        }
-        let message = format!("{} groups still on data server {id}; {}", server.groups, left(&status));
-        progress.show(u64::from(server.groups), &message);
-        let now = status.recovering + u64::from(server.groups);
-        if now != moved.0 {
-            moved = (now, Instant::now());
-        }
-        let is_full = |other: &&DataServerStatus| {
-            other.up
-                && other.in_cluster
-                && other.used >= status.full_ratios.backfill_until(other.capacity).max(1)
-        };
-        if let Some(full) = status.data.iter().find(is_full).filter(|_| moved.1.elapsed() >= STUCK_AFTER) {
-            bail!(
-                "{} groups stay on data server {id}, as data server {} has no room for more. Free space or add a disk and the drain goes on, or take this one back with 'zabfs data in {id}'",
-                server.groups,
-                full.id
-            );
-        }
-        if status.recovery.is_empty() && moved.1.elapsed() >= STUCK_AFTER {
-            anyhow::ensure!(
-                server.up,
-                "{} groups wait for data server {id}, which is down and may have their only current copy. Bring it back, or \
-                 give its store up with 'zabfs data lost {id}', and run this again",
-                server.groups
-            );
-            bail!(
-                "{} groups stay on data server {id}: the other servers that are up and in are too few for the \
-                     pool's replicas. Add a data server and the drain goes on, or take this one back with \
-                     'zabfs data in {id}'",
-                server.groups
-            );
-        }
-        if is_late() {
-            bail!("data server {id} is out and not empty yet: {message}");
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-}
-
-fn find(status: &ClusterStatus, id: DataServerId) -> anyhow::Result<&DataServerStatus> {
-    match status.data.iter().find(|server| server.id == id) {
-        Some(server) => Ok(server),
-        None => bail!("there is no data server {id}"),
+        procedure::on_cluster(command, &self.server.client, Mode::Apply).await
     }
 }
 

@@ -1,7 +1,7 @@
 //! `zabfs data-server`.
 
 use crate::address::{self, Seeds};
-use crate::cluster_file::ClusterFile;
+use crate::cluster_file;
 use crate::metrics_flags::MetricsFlags;
 use crate::{file_system, runtime};
 use anyhow::Context as _;
@@ -59,13 +59,20 @@ pub(crate) struct DataServerCommand {
 impl DataServerCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let cluster = ClusterFile::read(&self.cluster)?;
-        let listen = self.listen.or_else(|| cluster.data_address(self.id)).with_context(|| {
-            format!("{} names no data server {}: give --listen ADDRESS:PORT", self.cluster.display(), self.id)
-        })?;
+        let cluster = cluster_file::read(&self.cluster)?;
+        let listen = self
+            .listen
+            .or_else(|| Some(cluster.data.iter().find(|entry| entry.id == self.id)?.address.clone()))
+            .with_context(|| {
+                format!(
+                    "{} names no data server {}: give --listen ADDRESS:PORT",
+                    self.cluster.display(),
+                    self.id
+                )
+            })?;
         let listen = address::to_listen_on(&listen)?;
-        let seeds = Seeds::resolve(&cluster.metadata_addresses());
-        let servers = cluster.literal_addresses_with(format!("data server {}", self.id), listen);
+        let seeds = Seeds::resolve(&cluster_file::metadata_addresses(&cluster));
+        let servers = cluster_file::literal_addresses(&cluster, format!("data server {}", self.id), listen);
         for warning in seeds.warnings().into_iter().chain(address_warnings(&servers)) {
             tracing::warn!("{warning}");
         }

@@ -1,7 +1,7 @@
 //! `zabfs dev`: a whole cluster and a mount in one process.
 
 use crate::client_arguments::ClientArguments;
-use crate::cluster_file::ClusterFile;
+use crate::cluster_file::{self, ClusterFile};
 use crate::gateway_command::DevGateway;
 use crate::init_command::InitCommand;
 use crate::metrics_flags::MetricsFlags;
@@ -82,9 +82,12 @@ impl DevCommand {
             ensure!(lock.is_some(), "another 'zabfs dev' is creating a cluster in {}", escape_path(&dir));
             InitCommand::for_one_machine(dir.clone(), free_ports()?).create()?;
         }
-        let cluster = ClusterFile::load(&dir.join("cluster.json"))?;
-        let mut config =
-            MountConfig::new(cluster.metadata_addresses(), dir.join("client/tls"), mountpoint.clone());
+        let cluster = cluster_file::load(&dir.join("cluster.json"))?;
+        let mut config = MountConfig::new(
+            cluster_file::metadata_addresses(&cluster),
+            dir.join("client/tls"),
+            mountpoint.clone(),
+        );
         config.options.allow_other = is_privileged();
         let options =
             OptionList::new(self.options.iter().map(String::as_str), false).for_mount(&mut config)?;
@@ -228,7 +231,7 @@ impl Servers {
                 id: MetadataServerId(server.id),
                 identity: home.join("tls"),
                 dir: home,
-                voters: cluster.voters(),
+                voters: cluster_file::voters(cluster),
                 pool_size: cluster.pool_size,
                 down_out_ms: MetadataServerConfig::DOWN_OUT_MS_DEFAULT,
                 leader_lease: true,
@@ -252,7 +255,7 @@ impl Servers {
                 identity: home.join("tls"),
                 dir: home.join("store"),
                 listen: server.address,
-                metadata: cluster.metadata_addresses(),
+                metadata: cluster_file::metadata_addresses(cluster),
                 host: format!("data-{}", server.id),
                 capacity_bytes: None,
                 session_timeout_ms: DataServerConfig::SESSION_TIMEOUT_MS_DEFAULT,

@@ -1,12 +1,11 @@
 //! `zabfs events`: what has happened in the cluster, and when.
 
 use crate::access_command::date_cell;
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
-use anyhow::bail;
 use clap::Args;
-use protocol::fleet::{EVENTS_PAGE_MAX, Event, Reply, Request};
+use protocol::fleet::{EVENTS_PAGE_MAX, Event};
 use protocol::text::escape;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -77,11 +76,7 @@ impl EventsCommand {
         };
         let (mut all, mut last) = (Vec::new(), *after);
         loop {
-            let Reply::Events(page) =
-                admin.fleet(Request::Events { after: Some(last), limit: EVENTS_PAGE_MAX }).await?
-            else {
-                bail!(WRONG_KIND)
-            };
+            let page = admin.events(Some(last), EVENTS_PAGE_MAX).await?;
             let is_last = page.len() < EVENTS_PAGE_MAX as usize;
             last = page.last().map_or(last, |event| event.number);
             all.extend(page.into_iter().filter(is_wanted));

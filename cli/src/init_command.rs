@@ -183,16 +183,15 @@ impl InitCommand {
 impl InitCommand {
     /// Where everything listens: metadata server N at the base port + N, data server N at the base port + 100 + N.
     fn cluster_file(&self, cluster: String) -> ClusterFile<HostPort> {
-        let entry = |id: u32, offset: u32| ServerEntry {
-            id,
-            address: HostPort::new(self.address.clone(), self.base_port.saturating_add((offset + id) as u16)),
+        let entry = |id: u32, offset: u32| {
+            ServerEntry::new(
+                id,
+                HostPort::new(self.address.clone(), self.base_port.saturating_add((offset + id) as u16)),
+            )
         };
-        ClusterFile {
-            cluster,
-            pool_size: self.replicas.unwrap_or_else(|| self.data.clamp(1, 3)),
-            metadata: (1..=self.metadata).map(|id| entry(id, 0)).collect(),
-            data: (1..=self.data).map(|id| entry(id, 100)).collect(),
-        }
+        let metadata = (1..=self.metadata).map(|id| entry(id, 0)).collect();
+        let data = (1..=self.data).map(|id| entry(id, 100)).collect();
+        ClusterFile::new(cluster, self.replicas.unwrap_or_else(|| self.data.clamp(1, 3)), metadata, data)
     }
 }
 
@@ -514,7 +513,7 @@ mod tests {
     fn a_host_name_is_written_to_the_cluster_file_unresolved() {
         let dir = tempfile::tempdir().expect("a directory");
         run(dir.path(), "init --metadata 1 --data 1 --address localhost").expect("it is done");
-        let file = ClusterFile::read(&dir.path().join(CLUSTER_FILE)).expect("reads");
+        let file = crate::cluster_file::read(&dir.path().join(CLUSTER_FILE)).expect("reads");
         assert_eq!(file.metadata[0].address.to_string(), "localhost:7101");
     }
 }

@@ -1,12 +1,11 @@
 //! `zabfs data lost` and `salvage`: data servers will never come back.
 
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
-use crate::pool_command::nonce;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use protocol::DataServerId;
-use protocol::meta::{LossReport, MetaReply, MetaRequest, SalvageReport};
+use protocol::meta::{LossReport, SalvageReport};
 use std::io::{self, IsTerminal as _, Write as _};
 
 /// Say that a server's store will never come back, so that placement groups that wait for it go on without
@@ -34,12 +33,9 @@ impl LostCommand {
                 &format!("lost {server}"),
             )?;
         }
-        let request = MetaRequest::DeclareLost { nonce: nonce()?, server };
-        let MetaReply::DeclaredLost(report) = Admin::new(&self.client)?.ask(&request).await? else {
-            bail!(WRONG_KIND);
-        };
-        print!("{}", text(server, report));
-        if !crate::cold::status(&Admin::new(&self.client)?).await?.pools.is_empty() {
+        let admin = Admin::new(&self.client)?;
+        print!("{}", text(server, admin.declare_lost(server).await?));
+        if !admin.cold_status().await?.pools.is_empty() {
             println!(
                 "its fragments of cold data are given up too; 'zabfs fsck' names the files that have too few left"
             );
@@ -68,11 +64,8 @@ impl SalvageCommand {
             let what = "lets files show older bytes, or zeros, where theirs were lost";
             confirm(what, "Start every data server that may have a copy first", "salvage")?;
         }
-        let request = MetaRequest::Salvage { nonce: nonce()?, or_empty: self.or_empty };
-        let MetaReply::Salvaged(report) = Admin::new(&self.client)?.ask(&request).await? else {
-            bail!(WRONG_KIND);
-        };
-        let SalvageReport { from_copies, emptied, left } = report;
+        let SalvageReport { from_copies, emptied, left } =
+            Admin::new(&self.client)?.salvage(self.or_empty).await?;
         println!("{from_copies} placement groups go on with an older copy, {emptied} begin empty");
         if left > 0 {
             println!(

@@ -2,7 +2,7 @@
 
 mod access_command;
 mod address;
-mod admin;
+mod admin_client;
 mod allocator;
 mod balance_command;
 mod bench_command;
@@ -47,6 +47,7 @@ mod mounts;
 mod network_flags;
 mod output_path;
 mod pool_command;
+mod procedure;
 mod progress;
 mod recovery_command;
 mod runtime;
@@ -55,6 +56,7 @@ mod scrub_command;
 mod snapshot_command;
 mod status_command;
 mod status_probe;
+mod systemd;
 mod top_command;
 mod tree_command;
 mod umount_helper;

@@ -1,6 +1,6 @@
 //! `zabfs metadata-server`.
 
-use crate::cluster_file::ClusterFile;
+use crate::cluster_file;
 use crate::metrics_flags::MetricsFlags;
 use crate::zookeeper_flags::ZooKeeperFlags;
 use crate::{address, file_system, runtime};
@@ -85,10 +85,10 @@ fn on_or_off(text: &str) -> Result<bool, String> {
 impl MetadataServerCommand {
     /// Runs it.
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        let cluster = ClusterFile::read(&self.cluster)?;
+        let cluster = cluster_file::read(&self.cluster)?;
         let zookeeper = self.zookeeper.options()?;
         let id = MetadataServerId(self.id);
-        let mut addresses = cluster.voters();
+        let mut addresses = cluster_file::voters(&cluster);
         let own = self.own_address(addresses.get(&id))?;
         let listen = address::to_listen_on(&own)?;
         // Other hosts cannot use a wildcard address, so the cluster file's one is announced.
@@ -99,9 +99,11 @@ impl MetadataServerCommand {
         let unresolved = |address: &HostPort| SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
         let peers = addresses.iter().map(|(id, at)| (*id, at.literal().unwrap_or_else(|| unresolved(at))));
         let voters = peers.chain([(id, listen)]).collect();
-        for warning in
-            address_warnings(&cluster.literal_addresses_with(format!("metadata server {id}"), listen))
-        {
+        for warning in address_warnings(&cluster_file::literal_addresses(
+            &cluster,
+            format!("metadata server {id}"),
+            listen,
+        )) {
             tracing::warn!("{warning}");
         }
         let config = MetadataServerConfig {

@@ -3,10 +3,12 @@
 use crate::address::Seeds;
 use crate::client_arguments::ClientArguments;
 use crate::daemon;
-use crate::machine::{hosts, known_settings, upkeep};
+use crate::machine::serve::background;
 use crate::metrics_flags::MetricsFlags;
 use crate::mount_helper::Source;
+use crate::mounts::hosts;
 use crate::mounts::shutdown;
+use crate::procedure::local_machine;
 use crate::runtime::{self, Termination};
 use anyhow::{Context as _, bail};
 use clap::Args;
@@ -112,7 +114,7 @@ impl MountCommand {
         (run.private_names, run.async_dio) = (remainder.private_names, remainder.async_dio);
         (run.always_writes_through, run.exclusive) = (remainder.always_writes_through, remainder.exclusive);
         if let Some(dir) = dir.as_ref().filter(|_| self.foreground || daemon::is_child()) {
-            upkeep::start(dir, upkeep::MOUNT_INTERVAL);
+            background::start_for_client(dir);
         }
         crate::network_flags::apply_mount_option(remainder.network_threads.as_deref())?;
         if let Some(named) = named.filter(|_| !daemon::is_child()) {
@@ -123,7 +125,9 @@ impl MountCommand {
         };
         let is_by_mount = std::env::var_os(shutdown::BY_MOUNT).is_some();
         if (has("bg") || (is_by_mount && (has("_netdev") || has("nofail")))) && !has("fg") {
-            run.early = Some(dir.as_deref().is_some_and(|dir| known_settings(dir).of(FUSEBLK) == "on"));
+            run.early = Some(dir.as_deref().is_some_and(|dir| {
+                local_machine(dir).is_ok_and(|machine| machine.settings().of(FUSEBLK) == "on")
+            }));
         }
         let metrics = self.metrics.or_option(remainder.metrics_listen.as_deref())?;
         if self.foreground || daemon::is_child() {

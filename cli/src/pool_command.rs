@@ -1,15 +1,14 @@
 //! `zabfs pool`: pools of a cluster, as an administrator sees and changes them.
 
-use crate::admin::{Admin, PATIENCE, WRONG_KIND};
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::{cold, runtime};
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand};
 use fs_client::status_text::{bytes, pool_text};
-use protocol::cold::{PoolState, Reply, Request, Setting};
-use protocol::meta::{MetaReply, MetaRequest, PoolChange, PoolSettings, PoolStatus, SERVER_DOMAIN};
+use protocol::cold::{PoolState, Setting};
+use protocol::meta::{PoolChange, PoolSettings, PoolStatus, SERVER_DOMAIN};
 use protocol::units;
-use std::io::Read as _;
 use std::process::ExitCode;
 
 /// Pools: list, show, create, change, remove
@@ -165,20 +164,7 @@ async fn order(
     change: PoolChange,
     settings: Vec<Setting>,
 ) -> anyhow::Result<Option<String>> {
-    let (admin, nonce) = (Admin::new(client)?, nonce()?);
-    let (effect, warnings) = if settings.is_empty() {
-        let MetaReply::PoolChanged(warnings) = admin.ask(&MetaRequest::ChangePool { nonce, change }).await?
-        else {
-            bail!(WRONG_KIND)
-        };
-        (None, warnings)
-    } else {
-        let reply = admin.monitor().cold(Request::Change { nonce, pool: change, settings }, PATIENCE).await;
-        let Reply::Changed { effect, warnings } = reply.map_err(|why| anyhow!(why))? else {
-            bail!(WRONG_KIND)
-        };
-        (Some(effect), warnings)
-    };
+    let (effect, warnings) = Admin::new(client)?.change_pool(change, settings).await?;
     warnings.iter().for_each(|warning| eprintln!("zabfs: note: {warning}"));
     Ok(effect)
 }
@@ -189,14 +175,6 @@ struct Shown<'a> {
     #[serde(flatten)]
     pool: &'a PoolStatus,
     cold: Option<serde_json::Value>,
-}
-
-/// Names the order, so that its repetition after a lost answer is recognised.
-pub(crate) fn nonce() -> anyhow::Result<u128> {
-    let mut bytes = [0; 16];
-    let drawn = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
-    drawn.context("cannot draw a random number from /dev/urandom")?;
-    Ok(u128::from_le_bytes(bytes))
 }
 
 impl ListCommand {
@@ -216,16 +194,15 @@ impl ListCommand {
 
 impl ShowCommand {
     async fn run(self) -> anyhow::Result<()> {
-        let mut admin = Admin::new(&self.client)?;
+        let admin = Admin::new(&self.client)?;
         let status = admin.status().await?;
-        admin.prefer_leader(&status);
         let (pools, has_leader) = (&status.pools, status.leader == Some(status.answered_by));
         let Some(pool) = pools.iter().find(|pool| pool.name == self.name) else {
             let names: Vec<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
             bail!("there is no pool '{}'; there are {}", self.name, names.join(", "));
         };
         let state: Option<PoolState> =
-            if has_leader { cold::status(&admin).await?.pools.remove(&pool.id) } else { None };
+            if has_leader { admin.cold_status().await?.pools.remove(&pool.id) } else { None };
         if self.json {
             println!(
                 "{}",

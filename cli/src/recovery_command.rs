@@ -1,11 +1,11 @@
 //! `zabfs recovery`: waiting until every placement group is whole again.
 
-use crate::admin::Admin;
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::progress::Progress;
 use crate::runtime;
+use admin::{awaited_servers as away, describe_recovery as left};
 use clap::{Args, Subcommand};
-use fs_client::status_text::{bytes, duration};
 use protocol::meta::ClusterStatus;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -88,11 +88,11 @@ impl RecoveryCommand {
             loop {
                 let waited = began.elapsed();
                 let is_late = || wait.timeout.is_some_and(|seconds| began.elapsed().as_secs() >= seconds);
-                let status = match admin.status().await {
+                let status = match admin.health().await {
                     Ok(status) => status,
                     // Waiting does not cure a certificate.
-                    Err(error) if is_late() || error.is::<crate::admin::Rejected>() => {
-                        return Err(error);
+                    Err(error) if is_late() || error.is_rejection() => {
+                        return Err(error.into());
                     }
                     Err(error) => {
                         progress.show(0, &error.to_string());
@@ -103,11 +103,7 @@ impl RecoveryCommand {
                 let unheard = unheard(&status, waited);
                 if is_whole(&status) && unheard.is_empty() {
                     progress.end("every server is there, and every placement group is active and clean");
-                    for loss in status
-                        .warnings
-                        .iter()
-                        .filter(|text| text.contains(protocol::cold::PoolState::UNREADABLE))
-                    {
+                    for loss in status.codes.warnings(&protocol::diagnosis::Code::Unreadable) {
                         eprintln!("zabfs: warning: {}", protocol::text::escape_message(loss));
                     }
                     return Ok(ExitCode::SUCCESS);
@@ -144,42 +140,6 @@ fn unheard(status: &ClusterStatus, waited: Duration) -> Vec<String> {
     let is_recent = |ms: u64| Duration::from_millis(ms) < waited.min(REPORTS_WITHIN);
     let silent = status.data.iter().filter(|server| server.up && !server.silent_ms.is_some_and(is_recent));
     silent.map(|server| format!("data server {} is silent", server.id)).collect()
-}
-
-/// Servers that are waited for: not data servers that were taken out.
-fn away(status: &ClusterStatus) -> Vec<String> {
-    // The quorum could not spare another one.
-    let uncounted = status.metadata.iter().filter(|server| server.votes && server.role == "observer");
-    let uncounted = uncounted.map(|server| {
-        format!("the vote of metadata server {} does not count (see 'zabfs status')", server.id)
-    });
-    status.away(|server| server.in_cluster).into_iter().chain(uncounted).collect()
-}
-
-/// What is left, in one sentence.
-pub(crate) fn left(status: &ClusterStatus) -> String {
-    let unclean: u32 =
-        status.groups.iter().filter(|(state, _)| state != "active+clean").map(|(_, n)| n).sum();
-    let total: u32 = status.groups.iter().map(|(_, n)| n).sum();
-    let mut text = format!("{unclean} of {total} groups are not clean");
-    for server in away(status) {
-        text += &format!(", {server}");
-    }
-    let objects: u64 = status.recovery.iter().map(|r| r.objects).sum();
-    if status.recovering > objects {
-        text += &format!(", {} checks, rebuilds or moves of cold data", status.recovering - objects);
-    }
-    if objects == 0 {
-        return text;
-    }
-    let size = status.recovery.iter().map(|r| r.bytes).sum();
-    let speed = status.recovery.iter().map(|r| r.bytes_per_second).sum();
-    text += &format!(", {objects} objects ({}) to copy at {}/s", bytes(size), bytes(speed));
-    // Servers copy at the same time: the slowest one ends last.
-    if let Some(seconds) = status.recovery.iter().filter_map(|r| r.seconds_left).max() {
-        text += &format!(", about {} left", duration(seconds));
-    }
-    text
 }
 
 #[cfg(test)]

@@ -1,17 +1,16 @@
 //! What `zabfs dashboard`, `top` and `maintenance` read from the cluster.
 
-use crate::admin::Admin;
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use fs_client::meta::monitor::Monitor;
 use protocol::map::ClusterMap;
-use protocol::meta::ClusterStatus;
 use protocol::monitor::{Overview, Query};
 use std::time::Duration;
 
 /// The cluster at one moment.
 pub(crate) struct Sample {
     /// From any server, if no leader answered.
-    pub(crate) status: ClusterStatus,
+    pub(crate) status: admin::Health,
     /// The error says why the leader gave none.
     pub(crate) overview: Result<Overview, String>,
 }
@@ -19,7 +18,7 @@ pub(crate) struct Sample {
 /// Takes samples, and keeps the cluster map. Lives on a local runtime.
 pub(crate) struct Sampler {
     pub(crate) monitor: Monitor,
-    pub(crate) endpoint: protocol::transport::Endpoint,
+    pub(crate) client: admin::Client,
     query: Query,
     /// Of the last overview; empty unless the query asks for it.
     pub(crate) map: ClusterMap,
@@ -29,7 +28,7 @@ impl Sampler {
     pub(crate) fn new(client: &ClientArguments, query: Query) -> anyhow::Result<Self> {
         let admin = Admin::new(client)?;
         let monitor = Monitor::new(admin.endpoint.clone(), admin.metadata_addresses().to_vec());
-        Ok(Self { monitor, endpoint: admin.endpoint, query, map: ClusterMap::default() })
+        Ok(Self { monitor, client: (*admin).clone(), query, map: ClusterMap::default() })
     }
 
     /// Searches for the leader for `limit`, then for any server. The error says why none answered.
@@ -40,7 +39,7 @@ impl Sampler {
         if let Some(map) = overview.as_mut().ok().and_then(|overview| overview.map.take()) {
             self.map = map;
         }
-        Ok(Sample { status: self.monitor.status(limit).await?, overview })
+        Ok(Sample { status: self.monitor.diagnosis(limit).await?.into(), overview })
     }
 }
 

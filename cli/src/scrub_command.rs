@@ -1,6 +1,6 @@
 //! `zabfs scrub`: comparing and reading all copies of the data.
 
-use crate::admin::Admin;
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::{Context as _, anyhow, bail};
@@ -10,7 +10,7 @@ use fs_client::status_text::ago;
 use protocol::data::{DataRequest, DataResponse};
 use protocol::identity::Role;
 use protocol::map::ClusterMap;
-use protocol::meta::{MetaReply, MetaRequest, PgReport};
+use protocol::meta::PgReport;
 use protocol::transport::Expect;
 use protocol::transport::rpc::RpcClient;
 use protocol::{DataServerId, MapEpoch, PgId, PoolId, channel_kind};
@@ -85,12 +85,7 @@ impl ScrubCommand {
 
 impl StatusCommand {
     async fn run(self) -> anyhow::Result<()> {
-        let MetaReply::Scrubs(groups) = Admin::new(&self.client)?.ask(&MetaRequest::ScrubStatus).await?
-        else {
-            bail!(
-                "the metadata server answered something else than was asked; compare the versions of both sides"
-            );
-        };
+        let groups = Admin::new(&self.client)?.groups().await?;
         if self.json {
             println!("{}", serde_json::to_string_pretty(&groups)?);
             return Ok(());
@@ -133,9 +128,8 @@ fn line(pg: PgId, primary: DataServerId, report: &PgReport, now: u64) -> String 
 impl StartCommand {
     async fn run(self) -> anyhow::Result<()> {
         let admin = Admin::new(&self.client)?;
-        let MetaReply::Map(map) = admin.ask(&MetaRequest::SubscribeMap { known: MapEpoch(0) }).await? else {
-            bail!("there is no cluster map yet: start the data servers first");
-        };
+        let map = admin.map().await?;
+        anyhow::ensure!(map.epoch > MapEpoch(0), "there is no cluster map yet: start the data servers first");
         let wanted: Vec<PgId> = match self.pg {
             Some(PgName(pg)) if !map.pgs.contains_key(&pg) => bail!("there is no placement group {pg}"),
             Some(PgName(pg)) => vec![pg],

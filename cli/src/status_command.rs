@@ -5,7 +5,7 @@ use crate::{health, runtime, status_probe, upgrade_command};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use fs_client::meta::monitor::Monitor;
-use fs_client::meta::status::ask_cluster;
+use fs_client::meta::status::diagnose_cluster;
 use fs_client::rescue::Saved;
 use fs_client::{mount, status_text};
 use protocol::identity::Identity;
@@ -94,7 +94,8 @@ impl StatusCommand {
         notes.extend(Saved::reminders(&[], Some(&identity.me().cluster.to_string())));
         let asked = runtime::block_on_local(async {
             let endpoint = mount::bind(&client.metadata, identity)?;
-            let asked = ask_cluster(&endpoint, &client.metadata, Duration::from_secs(self.wait)).await;
+            let asked = diagnose_cluster(&endpoint, &client.metadata, Duration::from_secs(self.wait)).await;
+            let asked = asked.map(admin::Health::from);
             let findings = match &asked {
                 // Scripts poll the JSON form, which must not wait for every server that has just died.
                 Ok(status) if !self.json => status_probe::run(&endpoint, status, &client.data).await,
@@ -111,7 +112,10 @@ impl StatusCommand {
                 _ => Vec::new(),
             };
             let hosts = match &asked {
-                Ok(status) if !self.json => crate::admin::hosts(&endpoint, status).await,
+                Ok(status) if !self.json => {
+                    crate::admin_client::hosts(&admin::Client::new(endpoint.clone(), Vec::new()), status)
+                        .await
+                }
                 _ => Default::default(),
             };
             endpoint.close("the answer is there");
@@ -119,7 +123,7 @@ impl StatusCommand {
         });
         let log = |notes: &[String]| notes.iter().for_each(|note| tracing::warn!("{note}"));
         let (mut status, findings, versions, sizes, hosts) = asked.inspect_err(|_| log(&notes))?;
-        status.warnings.extend(findings.problems);
+        status.status.warnings.extend(findings.problems);
         let notes = [notes, findings.notes].concat();
         if self.check {
             // Notes are about this host's files, and do not change the exit code.
@@ -129,7 +133,7 @@ impl StatusCommand {
             return Ok(if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         let verdict = health::verdict(&status, &hosts);
-        status.warnings.extend(notes);
+        status.status.warnings.extend(notes);
         if self.json {
             let stale = status.leader != Some(status.answered_by);
             println!(

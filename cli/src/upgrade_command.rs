@@ -1,6 +1,6 @@
 //! `zabfs upgrade`: the versions in a cluster, and the last step of a rolling upgrade.
 
-use crate::admin::Admin;
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::{anyhow, ensure};

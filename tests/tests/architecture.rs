@@ -21,9 +21,11 @@ const MAY_DEPEND: &[(&str, &[&str])] = &[
     ("backup", &["protocol", "fs-client"]),
     ("s3-gateway", &["protocol", "fs-client"]),
     ("nbd-gateway", &["protocol", "fs-client"]),
+    ("admin", &["crush", "protocol", "metadata-server", "fs-client"]),
     (
         "cli",
         &[
+            "admin",
             "crush",
             "zab",
             "protocol",

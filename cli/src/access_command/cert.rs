@@ -1,18 +1,16 @@
 //! `zabfs cert list|revoke|unrevoke|refusals|export-ca`.
 
 use super::{Listing, limits_text};
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::{init_command, runtime};
 use anyhow::bail;
 use clap::Subcommand;
-use fs_client::meta::access::ask_server;
 use futures_util::future::join_all;
-use protocol::access::{AccessRefusals, Holder, Reply, Request, machine_of};
-use protocol::fleet;
+use protocol::access::{AccessRefusals, Holder, machine_of};
 use protocol::identity::Authority;
 use protocol::text::{escape_path, escape_word};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
@@ -56,7 +54,7 @@ impl ClusterCertCommand {
                 Self::List(listing) => list(&listing).await?,
                 Self::Revoke { client, name, unlisted } => revoke(&client, name.trim(), unlisted).await?,
                 Self::Unrevoke { client, name } => {
-                    Admin::new(&client)?.access(&Request::Unrevoke(name.trim().to_owned())).await?;
+                    Admin::new(&client)?.unrevoke(name.trim().to_owned()).await?;
                     println!("{} is accepted again", escape_word(name.trim()));
                 }
                 Self::Refusals(listing) => refusals(&listing).await?,
@@ -65,29 +63,6 @@ impl ClusterCertCommand {
             Ok(ExitCode::SUCCESS)
         })
     }
-}
-
-pub(crate) async fn certificates(admin: &Admin) -> anyhow::Result<Vec<Holder>> {
-    let mut all: Vec<Holder> = Vec::new();
-    loop {
-        match admin.access(&Request::ListCertificates(all.last().map(|last| last.name.clone()))).await? {
-            Reply::Certificates(page) if page.is_empty() => return Ok(all),
-            Reply::Certificates(page) => all.extend(page),
-            _ => bail!(WRONG_KIND),
-        }
-    }
-}
-
-/// When each certificate expires, in seconds since 1970, as far as the cluster knows.
-pub(crate) async fn expiries(admin: &Admin) -> BTreeMap<String, i64> {
-    let mut all = BTreeMap::new();
-    while let Ok(fleet::Reply::Expiries(page)) =
-        admin.fleet(fleet::Request::Expiries(all.keys().next_back().cloned())).await
-        && !page.is_empty()
-    {
-        all.extend(page);
-    }
-    all
 }
 
 /// A time in seconds since 1970, in a table.
@@ -107,7 +82,7 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
         expires: Option<i64>,
     }
     let admin = Admin::new(&listing.client)?;
-    let (mut all, ends) = (certificates(&admin).await?, expiries(&admin).await);
+    let (mut all, ends) = (admin.certificates().await?, admin.expiries().await);
     // A restored cluster learns of a machine when that checks in, which a mount does once a minute.
     let mut names: BTreeSet<String> = all.iter().map(|holder| holder.name.clone()).collect();
     for name in admin.status().await?.sessions.into_iter().map(|session| session.certificate) {
@@ -153,12 +128,11 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
 async fn revoke(client: &ClientArguments, name: &str, unlisted: bool) -> anyhow::Result<()> {
     let issued = client.directory().and_then(|dir| init_command::issued(&dir).ok()).unwrap_or_default();
     let unlisted = unlisted || issued.iter().any(|(.., issued)| issued == name);
-    let request = Request::Revoke { name: name.to_owned(), unlisted };
     let admin = Admin::new(client)?;
-    let Reply::Names(names) = admin.access(&request).await? else { bail!(WRONG_KIND) };
+    let names = admin.revoke(name.to_owned(), unlisted).await?;
     names.iter().for_each(|name| println!("{} is revoked", escape_word(name)));
     let is_left = |holder: &Holder| !holder.revoked && holder.machine.as_deref() == Some(name);
-    if certificates(&admin).await?.iter().any(is_left) {
+    if admin.certificates().await?.iter().any(is_left) {
         bail!(
             "the machine {} is not locked out; revoke its certificates by the names in 'zabfs cert list'",
             escape_word(name)
@@ -170,11 +144,11 @@ async fn revoke(client: &ClientArguments, name: &str, unlisted: bool) -> anyhow:
 async fn refusals(listing: &Listing) -> anyhow::Result<()> {
     let admin = Admin::new(&listing.client)?;
     let servers = admin.status().await?.metadata;
-    let asked = servers.iter().map(|server| ask_server(&admin.endpoint, server.address, &Request::Refusals));
+    let asked = servers.iter().map(async |server| admin.at(server.address).refusals().await);
     let mut sum = AccessRefusals::default();
     for (server, answer) in servers.iter().zip(join_all(asked).await) {
         match answer {
-            Ok(Ok(Reply::Refusals(counts))) => sum = sum + counts,
+            Ok(counts) => sum = sum + counts,
             _ => {
                 eprintln!("zabfs: warning: metadata server {} did not answer, and is not counted", server.id)
             }
@@ -191,8 +165,8 @@ async fn refusals(listing: &Listing) -> anyhow::Result<()> {
 
 async fn export(client: &ClientArguments, out: &Path) -> anyhow::Result<()> {
     let admin = Admin::new(client)?;
-    let Reply::Authority(pem) = admin.access(&Request::ExportAuthority).await? else { bail!(WRONG_KIND) };
-    let all = certificates(&admin).await?;
+    let pem = admin.authority().await?;
+    let all = admin.certificates().await?;
     let ca = out.join("ca");
     Authority::import(&pem)?.write_to(&ca)?;
     let issued =

@@ -4,9 +4,9 @@ mod cert;
 mod session;
 mod token;
 
-pub(crate) use cert::{ClusterCertCommand, certificates, date_cell, expiries};
+pub(crate) use cert::{ClusterCertCommand, date_cell};
 pub(crate) use session::SessionCommand;
-pub(crate) use token::{TokenCommand, create_token, parse_token_role};
+pub(crate) use token::{TokenCommand, parse_token_role};
 
 use crate::client_arguments::ClientArguments;
 use anyhow::anyhow;

@@ -1,14 +1,13 @@
 //! `zabfs session`: the sessions of mounts and other clients.
 
 use super::Listing;
-use crate::admin::Admin;
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::ensure;
 use clap::Subcommand;
 use fs_client::meta::monitor::Monitor;
 use protocol::SessionId;
-use protocol::access::Request;
 use protocol::meta::SessionStatus;
 use protocol::text::escape_word;
 use std::collections::BTreeMap;
@@ -39,7 +38,7 @@ impl SessionCommand {
             match self {
                 Self::List(listing) => list(&listing).await?,
                 Self::Evict { client, session } => {
-                    Admin::new(&client)?.access(&Request::Evict(SessionId(session))).await?;
+                    Admin::new(&client)?.evict(SessionId(session)).await?;
                     println!("session {session} is evicted");
                 }
             }

@@ -1,17 +1,15 @@
 //! `zabfs token`: tokens with which machines join.
 
 use super::{Listing, ScopeFlags, limits_text};
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::{flag_values, init_command, runtime};
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow};
 use clap::{Args, Subcommand};
 use protocol::access::{
-    Enabling, Holder, LIFETIME_SECONDS, Reply, Request, TOKEN_SECONDS_MAX, TOKEN_USES_MAX, Token, TokenInfo,
-    TokenTerms,
+    Enabling, Holder, LIFETIME_SECONDS, TOKEN_SECONDS_MAX, TOKEN_USES_MAX, TokenInfo, TokenTerms,
 };
 use protocol::identity::{Authority, Role};
-use protocol::transport::HostPort;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -80,9 +78,7 @@ impl TokenCommand {
                 Self::Create(create) => create.run().await?,
                 Self::List(listing) => list(&listing).await?,
                 Self::Delete { client, id } => {
-                    Admin::new(&client)?
-                        .access(&Request::DeleteToken(id.trim().to_ascii_lowercase()))
-                        .await?;
+                    Admin::new(&client)?.delete_token(id.trim().to_ascii_lowercase()).await?;
                     println!("the token admits no further machine");
                 }
                 Self::Enable { client } => enable(&client).await?,
@@ -113,22 +109,10 @@ impl CreateCommand {
         let ttl = humantime::format_duration(Duration::from_secs(terms.ttl_s));
         let note =
             format!("Roles: {}. Machines: {}. Valid for {ttl}.{warning}", roles_text(&terms), terms.uses);
-        println!("{}", create_token(&Admin::new(&self.client)?, terms).await?);
+        println!("{}", Admin::new(&self.client)?.create_token(terms).await?);
         eprintln!("{note}");
         Ok(())
     }
-}
-
-/// The secret is drawn here; the cluster learns only its hash.
-pub(crate) async fn create_token(admin: &Admin, terms: TokenTerms) -> anyhow::Result<Token> {
-    let mut members = admin.status().await?.metadata;
-    members.retain(|server| !server.address.ip().is_unspecified());
-    members.sort_by_key(|server| (server.role == "unreachable", server.role != "leader"));
-    let servers: Vec<HostPort> = members.iter().map(|server| server.address.into()).collect();
-    ensure!(!servers.is_empty(), "no metadata server has an address that other machines can use");
-    let token = Token::generate(admin.endpoint.identity().authority(), servers)?;
-    admin.access(&Request::CreateToken(token.secret.hash(), terms)).await?;
-    Ok(token)
 }
 
 fn roles_text(terms: &TokenTerms) -> String {
@@ -136,9 +120,7 @@ fn roles_text(terms: &TokenTerms) -> String {
 }
 
 async fn list(listing: &Listing) -> anyhow::Result<()> {
-    let Reply::Tokens(tokens) = Admin::new(&listing.client)?.access(&Request::ListTokens).await? else {
-        bail!(WRONG_KIND)
-    };
+    let tokens = Admin::new(&listing.client)?.tokens().await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
     listing.print(
         &tokens,
@@ -172,7 +154,7 @@ async fn enable(client: &ClientArguments) -> anyhow::Result<()> {
     let highest = servers.map(|holder| holder.id).max().unwrap_or(0);
     let first_id = highest.saturating_add(OFFLINE_IDS).div_ceil(100).saturating_mul(100).saturating_add(1);
     (enabling.authority, enabling.first_id) = (authority.export(), first_id);
-    Admin::new(client)?.access(&Request::Enable(enabling)).await?;
+    Admin::new(client)?.enable_joining(enabling).await?;
     println!(
         "Joining is on; 'zabfs token create' makes a token. The metadata servers and their backups now hold the authority's key.\n\
          Servers that join are numbered from {first_id}: keep 'zabfs cert issue' below that."

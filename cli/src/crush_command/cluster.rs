@@ -1,11 +1,11 @@
 //! The map of a running cluster.
 
 use super::map_file::{Target, exact_text, read_map};
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::bail;
-use protocol::meta::{CRUSH_BYTES_MAX, CrushChange, MetaReply, MetaRequest};
+use protocol::meta::{CRUSH_BYTES_MAX, CrushChange};
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -32,10 +32,8 @@ pub(crate) struct SetArgs {
 
 impl GetArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        match ask(&self.client, &MetaRequest::GetCrush)? {
-            MetaReply::Crush(text) => self.target.write(text.as_bytes()),
-            _ => bail!(WRONG_KIND),
-        }
+        let text = runtime::block_on_local(async { Ok(Admin::new(&self.client)?.crush().await?) })?;
+        self.target.write(text.as_bytes())
     }
 }
 
@@ -49,11 +47,8 @@ impl SetArgs {
                 text.len()
             );
         }
-        let MetaReply::CrushSet(CrushChange { replicas, moving }) =
-            ask(&self.client, &MetaRequest::SetCrush { text, dry_run })?
-        else {
-            bail!(WRONG_KIND);
-        };
+        let CrushChange { replicas, moving } =
+            runtime::block_on_local(async { Ok(Admin::new(&self.client)?.set_crush(text, dry_run).await?) })?;
         if dry_run {
             writeln!(out, "the cluster would take this map; {moving} of {replicas} replicas would move")?;
         } else {
@@ -64,8 +59,4 @@ impl SetArgs {
         }
         Ok(())
     }
-}
-
-fn ask(client: &ClientArguments, request: &MetaRequest) -> anyhow::Result<MetaReply> {
-    runtime::block_on_local(async { Admin::new(client)?.ask(request).await })
 }

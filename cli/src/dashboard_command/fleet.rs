@@ -1,25 +1,27 @@
 //! The part of `state.json` about machines, events, quotas, the trash and backups.
 
 use super::state::escape_strings;
-use crate::admin::{glance, hosts};
-use protocol::fleet::{Reply, Request};
+use crate::admin_client::hosts;
+use admin::Client;
 use protocol::meta::ClusterStatus;
 use protocol::quota::Report;
 use protocol::text::escape;
-use protocol::transport::Endpoint;
 use serde_json::{Value, json};
 
 const EVENTS_SHOWN: u32 = 100;
 
 /// What the leader does not tell is null.
-pub(super) async fn read(endpoint: &Endpoint, status: &ClusterStatus) -> Value {
-    let mut shown = json!({"hosts": hosts(endpoint, status).await.metadata});
-    if let Some(Reply::Events(events)) =
-        glance(endpoint, status, Request::Events { after: None, limit: EVENTS_SHOWN }).await
+pub(super) async fn read(client: &Client, status: &ClusterStatus) -> Value {
+    let mut shown = json!({"hosts": hosts(client, status).await.metadata});
+    let leader = client.at_leader(status);
+    if let Some(leader) = &leader
+        && let Ok(events) = leader.events(None, EVENTS_SHOWN).await
     {
         shown["events"] = json!(events);
     }
-    if let Some(Reply::Usage(usage)) = glance(endpoint, status, Request::Usage).await {
+    if let Some(leader) = &leader
+        && let Ok(usage) = leader.usage().await
+    {
         shown["usage"] = json!({
             "quotas": usage.quotas.iter().map(quota).collect::<Value>(),
             "has_more_quotas": usage.has_more_quotas,

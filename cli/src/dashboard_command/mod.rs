@@ -104,7 +104,7 @@ async fn follow(mut sampler: Sampler, state: &RefCell<String>) {
             // These cost the leader more, and change less often.
             if fleet_read.is_none_or(|at| at.elapsed() >= FLEET_INTERVAL) && sample.overview.is_ok() {
                 (fleet, fleet_read) =
-                    (fleet::read(&sampler.endpoint, &sample.status).await, Some(Instant::now()));
+                    (fleet::read(&sampler.client, &sample.status).await, Some(Instant::now()));
                 let versions = sampler.monitor.versions(SAMPLE_TIMEOUT).await.ok();
                 fleet["versions"] = versions.as_ref().map(crate::upgrade_command::summarize).into();
             }

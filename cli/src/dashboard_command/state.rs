@@ -35,7 +35,7 @@ fn cluster(Sample { status, overview }: &Sample, map: &ClusterMap) -> Value {
     let overview = overview.as_ref().unwrap_or(&none);
     let clients = overview.clients.iter().map(|(session, (load, _))| (session.to_string(), json!(load)));
     json!({
-        "status": status,
+        "status": status.status,
         "stale": is_stale,
         "problems": health::problems(status, &health::hosts_in(map)),
         "tree": placement::tree(map, &overview.maintenance),

@@ -75,7 +75,9 @@ impl DoctorCommand {
             .flat_map(homes_in)
             .collect();
         let mut missing = Vec::new();
-        for dir in self.client.directory().iter().flat_map(|dir| crate::machine::server_dirs(dir)) {
+        let dir = self.client.dir.as_deref().unwrap_or(Path::new(admin::DEFAULT_DIR));
+        let machine = crate::procedure::local_machine(dir)?;
+        for dir in self.client.directory().and_then(|_| machine.server_dirs().ok()?).unwrap_or_default() {
             if !dir.join("tls").is_dir() {
                 let message = format!("{} is missing", protocol::text::escape_path(&dir));
                 missing.push(Finding::error(
@@ -97,6 +99,7 @@ impl DoctorCommand {
         let identities = identities.chain(self.client.identity.clone()).collect();
         let mut findings = host::check(&disks);
         findings.extend(missing);
+        findings.extend(unfinished_commands(&machine));
         findings.extend(certificates::check(&identities));
         let identity = self
             .client
@@ -113,6 +116,28 @@ impl DoctorCommand {
         }
         let has_error = findings.iter().any(|finding| finding.level == Level::Error);
         Ok(if has_error { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    }
+}
+
+fn unfinished_commands(machine: &admin::LocalMachine) -> Vec<Finding> {
+    const CHECK: &str = "commands";
+    let describe = |found: admin::Unfinished| {
+        let message = format!("'zabfs {}' is unfinished", found.command);
+        match found.is_exclusive {
+            true => Finding::error(CHECK, message, "Run it again."),
+            false => Finding::warning(
+                CHECK,
+                message,
+                format!(
+                    "Run it again, or give it up by deleting {}.",
+                    protocol::text::escape_path(&found.file)
+                ),
+            ),
+        }
+    };
+    match machine.unfinished() {
+        Ok(all) => all.into_iter().map(describe).collect(),
+        Err(error) => vec![Finding::error(CHECK, error.to_string(), "Upgrade zabfs, or delete that file.")],
     }
 }
 

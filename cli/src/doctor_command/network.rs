@@ -2,7 +2,7 @@
 
 use super::Finding;
 use crate::client_arguments::{ClientArguments, ClientOf};
-use crate::machine::CLUSTER_FILE;
+use crate::cluster_file::CLUSTER_FILE;
 use crate::runtime;
 use fs_client::meta::monitor::Monitor;
 use fs_client::mount;

@@ -1,6 +1,5 @@
 //! What a check asks of the cluster.
 
-use crate::admin::WRONG_KIND;
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use fs_client::meta::leader::Leader;
@@ -9,13 +8,13 @@ use protocol::crc32c::crc32c;
 use protocol::data::{DataReply, DataRequest, DataResponse, LIST_MAX, ListedObject};
 use protocol::identity::Role;
 use protocol::map::ClusterMap;
-use protocol::meta::{FsckAnswer, FsckRequest, MetaError, MetaReply, MetaRequest};
+use protocol::meta::{FsckAnswer, FsckRequest};
 use protocol::replication::GroupObject;
 use protocol::split::Extent;
 use protocol::text::escape_message;
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Endpoint, Expect};
-use protocol::{DataServerId, EntryName, InodeId, MapEpoch, PgId, PoolId, channel_kind};
+use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, channel_kind};
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,14 +47,7 @@ impl Ask {
 
     /// What the leader says; `None` if the file is not as it was, or in use.
     pub(crate) async fn fsck(&mut self, request: FsckRequest) -> anyhow::Result<Option<Box<FsckAnswer>>> {
-        let answered = self.leader.call(&MetaRequest::Fsck(request), PATIENCE).await;
-        match answered.map_err(|why| anyhow!(why))? {
-            Ok(MetaReply::Fsck(answer)) => Ok(Some(answer)),
-            Ok(MetaReply::Done) => Ok(Some(Box::default())),
-            Ok(_) => bail!(WRONG_KIND),
-            Err(MetaError::Busy) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        self.leader.fsck(request, PATIENCE).await.map_err(|why| anyhow!(why))
     }
 
     pub(crate) async fn look(
@@ -197,10 +189,5 @@ impl Ask {
 }
 
 async fn fetch_map(leader: &mut Leader) -> anyhow::Result<ClusterMap> {
-    let request = MetaRequest::SubscribeMap { known: MapEpoch(0) };
-    match leader.call(&request, PATIENCE).await.map_err(|why| anyhow!(why))? {
-        Ok(MetaReply::Map(map)) => Ok(map),
-        Ok(_) => Ok(ClusterMap::default()),
-        Err(error) => Err(error.into()),
-    }
+    leader.map(PATIENCE).await.map_err(|why| anyhow!(why))
 }

@@ -1,6 +1,6 @@
 //! Finds the trash entries and snapshots that keep removed files.
 
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin_client::{Admin, WRONG_KIND};
 use anyhow::{Result, bail};
 use fs_client::meta::MetaClient;
 use fs_client::meta::znodes::Znodes;

@@ -12,12 +12,13 @@ mod stripes;
 
 pub(crate) use stripes::ensure_nothing_lost;
 
-use crate::admin::Admin;
+use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use anyhow::anyhow;
 use ask::{Ask, PATIENCE};
 use clap::Args;
+use fs_client::meta::backup::BackupRows;
 use fs_client::meta::leader::Leader;
 use metadata_server::fsck::check::cycles;
 use metadata_server::fsck::objects::compare;
@@ -35,6 +36,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use tokio::task::spawn_blocking;
 
 /// Exit code when the check could not be made.
 const OPERATIONAL_ERROR: u8 = 8;
@@ -98,17 +100,15 @@ impl FsckCommand {
         let started = Instant::now();
         let admin = Admin::new(&self.client)?;
         let leader = Leader::new(admin.endpoint.clone(), admin.metadata_addresses().to_vec());
-        let mut run = Run {
+        let scratch = self.scratch.clone().unwrap_or_else(std::env::temp_dir);
+        let run = Run {
             ask: Ask::new(admin.endpoint.clone(), leader).await?,
-            spool: Spool::new(
-                &self.scratch.clone().unwrap_or_else(std::env::temp_dir),
-                self.memory.max(1).saturating_mul(1 << 20),
-            )?,
+            spool: Spool::new(&scratch, self.memory.max(1).saturating_mul(1 << 20))?,
             report: Report::default(),
             repair: self.repair,
             said: Instant::now(),
         };
-        run.fetch_rows(&admin).await?;
+        let mut run = run.fetch_rows(&admin).await?;
         if !self.no_objects {
             run.fetch_objects().await?;
             run.report.add_stripes(stripes::survey(&mut run.ask, &admin).await?);
@@ -149,15 +149,19 @@ impl Run {
     }
 
     /// Takes all rows of one revision.
-    async fn fetch_rows(&mut self, admin: &Admin) -> anyhow::Result<()> {
-        let mut rows = admin.backup().await?;
+    async fn fetch_rows(mut self, admin: &Admin) -> anyhow::Result<Self> {
+        let rows = BackupRows::begin(&admin.endpoint, admin.metadata_addresses(), PATIENCE).await;
+        let mut rows = rows.map_err(|why| anyhow!(why))?;
         self.report.revision = rows.head.revision.0;
         let mut count = 0;
         while let Some(chunk) = rows.next().await.map_err(|why| anyhow!(why))? {
-            count += self.spool.keep_rows(chunk)?;
+            // The spool can take many seconds, and the leader drops a connection that is silent for three.
+            let mut spool = self.spool;
+            let (spool, kept) = spawn_blocking(|| spool.keep_rows(chunk).map(|kept| (spool, kept))).await??;
+            (self.spool, count) = (spool, count + kept);
             self.progress(|| format!("{count} records of the namespace"));
         }
-        Ok(())
+        Ok(self)
     }
 
     async fn fetch_objects(&mut self) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 use super::SUSPECTS_MAX;
 use super::ask::Ask;
 use super::keepers::{self, Keepers};
-use crate::admin::Admin;
+use crate::admin_client::Admin;
 use crate::progress::Progress;
 use crate::recovery_command::LOOK_EVERY;
 use anyhow::{Result, ensure};
@@ -63,15 +63,15 @@ pub(super) async fn survey(ask: &mut Ask, admin: &Admin) -> Result<Survey> {
     removed.dedup();
     // The lost files are reported even if their keepers cannot be found.
     let keepers = keepers::find(admin, &removed).await.unwrap_or_default();
-    Ok(Survey { files, keepers, unchecked: crate::cold::uncounted(&status), is_incomplete })
+    Ok(Survey { files, keepers, unchecked: uncounted(&status), is_incomplete })
 }
 
 /// A group learns of missing fragments only by asking their holders, and only while it can write that down.
 async fn checked_status(admin: &Admin, progress: &mut Progress) -> Result<Status> {
     let mut fewest = (u32::MAX, Instant::now());
     loop {
-        let status = crate::cold::status(admin).await?;
-        let left = crate::cold::uncounted(&status);
+        let status = admin.cold_status().await?;
+        let left = uncounted(&status);
         if left < fewest.0 {
             fewest = (left, Instant::now());
         }
@@ -97,7 +97,7 @@ async fn list(ask: &mut Ask, pg: PgId, found: &mut BTreeMap<(InodeId, bool), BTr
 
 /// Fails if files at or below `place` have lost chunks, and names them. A cluster that has lost none is asked one question.
 pub(crate) async fn ensure_nothing_lost(admin: &Admin, place: &[u8]) -> Result<()> {
-    if crate::cold::status(admin).await?.pools.values().all(|pool| pool.tally.lost == 0) {
+    if admin.cold_status().await?.pools.values().all(|pool| pool.tally.lost == 0) {
         return Ok(());
     }
     ensure!(
@@ -118,4 +118,9 @@ pub(crate) async fn ensure_nothing_lost(admin: &Admin, place: &[u8]) -> Result<(
         "the cluster has lost erasure-coded data, and cannot tell yet of which files; see 'zabfs fsck'"
     );
     Ok(())
+}
+
+/// The number of groups that have not counted their stripes yet.
+fn uncounted(status: &Status) -> u32 {
+    status.pools.values().map(|pool| pool.uncounted).sum()
 }

@@ -10,7 +10,7 @@ pub(crate) use nbd::NbdCommand;
 pub(crate) use s3::{DevGateway, S3Command};
 
 use crate::client_arguments::ClientArguments;
-use crate::machine::{systemd, upkeep};
+use crate::machine::serve::background;
 use crate::metrics_flags::MetricsFlags;
 use crate::tree_command::path;
 use crate::znode_session::with_session;
@@ -100,7 +100,7 @@ impl GatewayFlags {
         own.local("--dir", self.client.directory())?;
         own.local("--identity", self.client.identity.as_ref())?;
         self.client.metadata.iter().for_each(|server| own.value("--metadata", Some(server)));
-        let unit = systemd::install_gateway(kind, name, &own.0)?;
+        let unit = admin::install_gateway(kind, name, &own.0)?;
         println!("{unit} runs, and starts at boot. 'systemctl disable --now {unit}' ends it.");
         Ok(ExitCode::SUCCESS)
     }
@@ -110,7 +110,7 @@ impl GatewayFlags {
         let limit = getrlimit(Resource::Nofile);
         // The usual 1,024 descriptors are fewer than the connections that are allowed.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-        self.client.directory().inspect(|dir| upkeep::start(dir, upkeep::MOUNT_INTERVAL));
+        self.client.directory().inspect(|dir| background::start_for_client(dir));
         self.metrics.serve()
     }
 }

@@ -2,8 +2,8 @@
 
 use super::{CommandLine, GatewayFlags, client_builder, with_client};
 use crate::http;
-use crate::machine::systemd;
 use crate::runtime::Termination;
+use crate::systemd;
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use nbd_gateway::{Listener, Options, Server};

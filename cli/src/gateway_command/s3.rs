@@ -3,8 +3,8 @@
 use super::key::{self, KeyCommand};
 use super::{CommandLine, GatewayFlags, client_builder, with_client};
 use crate::client_arguments::ClientArguments;
-use crate::machine::systemd;
 use crate::runtime::Termination;
+use crate::systemd;
 use crate::{flag_values, http};
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand};

@@ -6,6 +6,7 @@
 //! | `resume`, `rescue` | `zabfs resume`, `zabfs rescue` |
 //! | `shutdown` | what makes systemd unmount them in time |
 
+pub(crate) mod hosts;
 mod rescue;
 mod resume;
 pub(crate) mod shutdown;

@@ -118,7 +118,7 @@ pub(crate) fn own_unit() -> Vec<OsString> {
             .is_ok_and(|status| status.success())
     };
     let is_needed = rustix::process::geteuid().is_root()
-        && crate::machine::has_systemd()
+        && admin::has_systemd()
         && !std::fs::read_to_string("/proc/self/cgroup").is_ok_and(is_mount_unit);
     if is_needed && works() { SCOPE.map(OsString::from).into() } else { Vec::new() }
 }

@@ -1,6 +1,6 @@
 //! Finding, taking and deleting a cluster's snapshots.
 
-use crate::admin::WRONG_KIND;
+use crate::admin_client::WRONG_KIND;
 use crate::tree_command::path;
 use anyhow::{Context as _, Result, bail};
 use backup::step::Label;

@@ -2,7 +2,7 @@
 
 use super::catalog::Catalog;
 use super::{Diff, List, Schedule, Usage};
-use crate::admin::WRONG_KIND;
+use crate::admin_client::WRONG_KIND;
 use crate::tree_command::{path, with_path};
 use anyhow::{Result, bail, ensure};
 use backup::Change;

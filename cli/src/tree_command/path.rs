@@ -91,7 +91,7 @@ async fn mounted_path(meta: &MetaClient, local: &Metadata) -> anyhow::Result<Vec
     let (MetaReply::Attr(attr), MetaReply::Bytes(path)) =
         (meta.read(ReadOp::Getattr(inode)).await?, meta.read(ReadOp::Path(inode)).await?)
     else {
-        bail!(crate::admin::WRONG_KIND)
+        bail!(crate::admin_client::WRONG_KIND)
     };
     let is_same = match local.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()) {
         Some(born) => {

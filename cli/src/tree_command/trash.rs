@@ -2,7 +2,7 @@
 
 use super::restore::Restore;
 use super::{in_session, path, with_path};
-use crate::admin::WRONG_KIND;
+use crate::admin_client::WRONG_KIND;
 use crate::client_arguments::ClientArguments;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
@@ -245,7 +245,7 @@ impl SizeCommand {
             loop {
                 match trash.size().await? {
                     Some(size) => return anyhow::Ok(size),
-                    None => tokio::time::sleep(crate::admin::LOOK_EVERY).await,
+                    None => tokio::time::sleep(crate::admin_client::LOOK_EVERY).await,
                 }
             }
         };

@@ -1,6 +1,6 @@
 //! The cluster's records of its mirrors, and `zabfs snapshot mirrors`. Until an upgrade is finished there are none.
 
-use crate::admin::WRONG_KIND;
+use crate::admin_client::WRONG_KIND;
 use crate::snapshot_command::catalog::Catalog;
 use crate::snapshot_command::report::{print_table, time};
 use crate::tree_command::with_path;

@@ -5,7 +5,7 @@ mod older;
 
 use super::catalog::Catalog;
 use super::{Named, connect};
-use crate::admin::{Admin, WRONG_KIND};
+use crate::admin_client::{Admin, WRONG_KIND};
 use crate::client_arguments::ClientArguments;
 use crate::fsck_command::ensure_nothing_lost;
 use crate::tree_command::path;

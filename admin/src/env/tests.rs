@@ -1,0 +1,74 @@
+//! The contract that the real and the simulated [`Host`] both keep.
+
+use super::Host;
+use super::files::{PUBLIC, PUBLIC_DIR};
+use std::io::ErrorKind::{AddrNotAvailable, AlreadyExists, DirectoryNotEmpty, NotFound, WouldBlock};
+use std::net::SocketAddr;
+use std::path::Path;
+
+fn keeps_the_contract(host: &dyn Host, base: &Path) {
+    let (dir, file, moved) = (base.join("dir"), base.join("dir/file"), base.join("moved"));
+    let kind = |result: std::io::Result<()>| result.unwrap_err().kind();
+    assert_eq!(kind(host.create(&file, "", PUBLIC)), NotFound);
+    host.create_dir(&dir, PUBLIC_DIR).unwrap();
+    host.create(&file, "\u{feff}one\r\n", PUBLIC).unwrap();
+    host.create(&dir.join("a"), "two", PUBLIC).unwrap();
+    assert_eq!(
+        [kind(host.create(&file, "", PUBLIC)), kind(host.create_dir(&dir, PUBLIC_DIR))],
+        [AlreadyExists; 2]
+    );
+    assert_eq!(kind(host.symlink(&dir, &file)), AlreadyExists);
+    assert_eq!(
+        (host.read(&file).unwrap(), host.list(&dir).unwrap()),
+        ("one\n".into(), vec!["a".into(), "file".into()])
+    );
+    let (of_dir, of_file) = (host.stat(&dir).unwrap(), host.stat(&dir.join("a")).unwrap());
+    assert!(of_dir.is_dir && !of_file.is_dir && of_file.bytes == 3 && of_dir.device == of_file.device);
+    assert!(host.read(&dir).is_err() && host.list(&file).is_err() && host.canonical(&moved).is_err());
+    assert_eq!(host.canonical(&dir.join(".")).unwrap(), host.canonical(&dir).unwrap());
+    assert!(
+        host.absolute(Path::new("x")).unwrap().is_absolute()
+            && host.space(&dir).is_ok_and(|space| space.free <= space.bytes)
+    );
+    assert!(!host.is_mountpoint(&dir).unwrap() && !host.is_on_zabfs(&dir));
+
+    let lock = host.lock(&file, true).unwrap();
+    assert!(host.is_locked(&file) && !host.is_locked(&dir) && !host.is_locked(&moved));
+    assert_eq!(
+        [kind(host.lock(&file, false).map(drop)), kind(host.lock(&moved, false).map(drop))],
+        [WouldBlock, NotFound]
+    );
+    drop(lock);
+    assert!(!host.is_locked(&file));
+
+    host.rename(&dir.join("a"), &file).unwrap();
+    host.create_dir(&moved, PUBLIC_DIR).unwrap();
+    assert_eq!([kind(host.remove(&dir)), kind(host.rename(&moved, &dir))], [DirectoryNotEmpty; 2]);
+    host.rename(&dir, &moved).unwrap();
+    assert_eq!(host.read(&moved.join("file")).unwrap(), "two");
+    host.sync(&moved).and_then(|()| host.remove_tree(&moved)).unwrap();
+    assert_eq!(
+        [kind(host.sync(&moved)), kind(host.remove(&moved)), kind(host.remove_tree(&moved))],
+        [NotFound; 3]
+    );
+
+    let (own, foreign): (SocketAddr, SocketAddr) = (([127, 0, 0, 1], 0).into(), ([192, 0, 2, 1], 0).into());
+    assert!(
+        host.is_own_address(own.ip()) && !host.is_own_address(foreign.ip()) && host.probe_port(own).is_ok()
+    );
+    assert_eq!(
+        (kind(host.probe_port(foreign)), host.resolve(&foreign.into()).unwrap()),
+        (AddrNotAvailable, vec![foreign])
+    );
+    assert_eq!(host.source_address((own.ip(), 1).into()), Some(own.ip()));
+}
+
+#[test]
+fn the_real_host_keeps_the_contract() {
+    keeps_the_contract(&super::linux::Linux, tempfile::tempdir().unwrap().path());
+}
+
+#[test]
+fn the_simulated_host_keeps_the_contract() {
+    crate::simulation::with_host(|host| keeps_the_contract(host, Path::new("/var/lib")));
+}

@@ -1,0 +1,105 @@
+//! Random commands with random faults, beside elections, other commands, the upkeep and restores. `SEEDS` and `FIRST` choose others.
+
+use super::process::Fault;
+use super::scenarios::{BACKUP, MINUTE, add_disk, replace_disk, restore, set_address, site};
+use super::world::MOUNTPOINTS;
+use super::{Flaws, Simulation};
+use crate::command::{Command, Mode, Source};
+use protocol::DataServerId;
+use protocol::access::Token;
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng as _, SeedableRng as _};
+use std::rc::Rc;
+use std::time::Duration;
+
+const COMMANDS: usize = 10;
+/// This system is a clone of the one before it. The first has the backup.
+const CLONE: usize = 4;
+
+struct Dice(ChaCha8Rng);
+
+impl Dice {
+    fn below(&mut self, end: usize) -> usize {
+        self.0.next_u32() as usize % end
+    }
+
+    fn command(&mut self, tokens: &[Token]) -> (usize, Command) {
+        let (system, [one, other]) = (self.below(6), [(); 2].map(|()| MOUNTPOINTS[self.below(2)]));
+        let command = match self.below(12) {
+            0 | 1 => add_disk(one, false),
+            2 | 3 => replace_disk(one, Some(other)),
+            4 | 5 => Command::RemoveDisk { disk: one.into() },
+            6 => Command::Leave { force: system == CLONE },
+            7 => Command::Join {
+                site: site(&[one]),
+                token: tokens[system].clone(),
+                roles: Vec::new(),
+                replace: None,
+                take_back: false,
+            },
+            8 => set_address(&format!("10.0.0.{}", system + 1), None),
+            9 => Command::Rebuild,
+            10 => Command::Drain { server: DataServerId(1 + self.below(6) as u32), timeout: Some(MINUTE) },
+            _ => restore(Source::Survivor, &[], false),
+        };
+        (system, command)
+    }
+}
+
+/// Restores the backup as the manual says: all other machines follow first.
+fn restore_backup(simulation: &Rc<Simulation>) {
+    for system in (1..6).filter(|system| *system != CLONE) {
+        simulation.attempt(system, &Command::Follow { host: None, force: true }, Mode::Apply, None);
+    }
+    simulation.attempt(0, &restore(Source::File(BACKUP.into()), &[], true), Mode::Apply, None);
+}
+
+fn run(simulation: &Rc<Simulation>, tokens: &[Token], seed: u64) {
+    let mut dice = Dice(ChaCha8Rng::seed_from_u64(seed));
+    for _ in 0..COMMANDS {
+        if dice.below(4 * COMMANDS) == 0 {
+            restore_backup(simulation);
+        }
+        let ((system, command), (second_system, second)) = (dice.command(tokens), dice.command(tokens));
+        let interlude: super::Interlude = match dice.below(16) {
+            0 => Box::new(restore_backup),
+            1..4 => Box::new(|simulation| simulation.world.borrow_mut().data.deposes_leader = true),
+            4..8 => {
+                Box::new(move |simulation| _ = simulation.attempt(second_system, &second, Mode::Apply, None))
+            }
+            _ => Box::new(|simulation| simulation.pass(Duration::from_secs(5))),
+        };
+        simulation.interlude.replace(Some((dice.below(40), interlude)));
+        let fault = (dice.below(60), [Fault::Kill, Fault::PowerCut, Fault::LostReply][dice.below(3)]);
+        if simulation.attempt(system, &command, Mode::Apply, Some(fault)).result.is_none()
+            && dice.below(4) > 0
+        {
+            simulation.attempt(system, &command, Mode::Apply, None);
+        }
+        simulation.interlude.take();
+        simulation.pass(Duration::from_secs(dice.below(4) as u64));
+    }
+}
+
+#[test]
+fn invariants_hold_among_random_commands_and_faults() {
+    #[allow(clippy::disallowed_methods, reason = "it chooses the seeds")]
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let (first, base) = (number("FIRST", 0), Simulation::cluster(4));
+    let tokens = Vec::from_iter((0..6).map(|_| base.token(0, None)));
+    base.back_up(0);
+    base.clone_machine(CLONE - 1, CLONE, false);
+    let mut counts = [0; 5];
+    for seed in first..first + number("SEEDS", 16) {
+        let simulation = base.fork(Flaws::default());
+        let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(&simulation, &tokens, seed)));
+        assert!(ran.is_ok(), "seed {seed} fails");
+        let super::invariants::Checks { deletions, quorums, clones, refusals, successes } =
+            simulation.checks.take();
+        counts
+            .iter_mut()
+            .zip([deletions, quorums, clones, refusals, successes])
+            .for_each(|(sum, count)| *sum += count);
+    }
+    assert!(!counts.contains(&0), "an invariant was never at stake: {counts:?}");
+}
