@@ -51,6 +51,14 @@ fn state_size(scene: &Scene) -> anyhow::Result<()> {
     wait_for_sizes(&cluster, "the files to take their size", |taken, used| {
         used > bytes && taken < bytes * 3 / 2
     })?;
+    // One write to the local disk takes longer than a connection may be silent.
+    let stalled = |call: &str, command: &str| {
+        let (binary, dir) =
+            (cluster_tests::programs::zabfs_binary()?, cluster.layout().dir().display().to_string());
+        let delay = format!("-e trace={call} -e inject={call}:delay_enter=3500ms:when=2");
+        anyhow::Ok(format!("strace -f -o /dev/null {delay} '{}' {command} --dir '{dir}'", binary.display()))
+    };
+    scene.bash(60, &stalled("pwrite64", "fsck --no-objects")?)?;
     scene.bash(60, "mv a/d/aaa? a/; rm -r a/d; cat a/.zabfs/sync")?;
     wait_for_sizes(&cluster, "every state to shrink", |taken, used| {
         used < bytes / 20 && taken <= 3 * used + SLACK_BYTES
