@@ -53,6 +53,7 @@ mod recovery_command;
 mod runtime;
 mod sampler;
 mod scrub_command;
+mod serve;
 mod snapshot_command;
 mod status_command;
 mod status_probe;
@@ -128,7 +129,7 @@ enum Command {
     /// Show what has happened, and when: elections, failures, evictions, repairs and changed settings
     Events(events_command::EventsCommand),
     /// Run the servers of a machine that has joined, and renew its certificates, until SIGTERM or SIGINT
-    Serve(machine::ServeCommand),
+    Serve(serve::ServeCommand),
     /// Tokens with which machines join: create, list, delete
     #[command(subcommand)]
     Token(access_command::TokenCommand),

@@ -3,13 +3,13 @@
 use crate::address::Seeds;
 use crate::client_arguments::ClientArguments;
 use crate::daemon;
-use crate::machine::serve::background;
 use crate::metrics_flags::MetricsFlags;
 use crate::mount_helper::Source;
 use crate::mounts::hosts;
 use crate::mounts::shutdown;
 use crate::procedure::local_machine;
 use crate::runtime::{self, Termination};
+use crate::serve::background;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use fs_client::fuse::mount::is_privileged;

@@ -2,9 +2,9 @@
 
 use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
-use crate::machine::serve::Foreground;
 use crate::progress::Progress;
 use crate::runtime;
+use crate::serve::Foreground;
 use admin::{Command, ErrorKind, Event, LocalMachine, Mode, Operator, Target};
 use protocol::text::escape_path;
 use std::cell::RefCell;

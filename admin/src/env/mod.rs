@@ -10,7 +10,7 @@ pub(crate) mod quic;
 pub(crate) mod systemd;
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, reason = "it runs the real host")]
-mod tests;
+pub(crate) mod tests;
 
 use crate::client::Client;
 use crate::error::Result;

@@ -63,6 +63,16 @@ fn keeps_the_contract(host: &dyn Host, base: &Path) {
     assert_eq!(host.source_address((own.ip(), 1).into()), Some(own.ip()));
 }
 
+/// The time by which certificates are signed.
+pub(crate) fn real_time() -> std::time::SystemTime {
+    std::time::SystemTime::now()
+}
+
+/// The number in an environment variable.
+pub(crate) fn number(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}
+
 #[test]
 fn the_real_host_keeps_the_contract() {
     keeps_the_contract(&super::linux::Linux, tempfile::tempdir().unwrap().path());

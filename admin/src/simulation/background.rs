@@ -123,6 +123,19 @@ fn a_machine_follows_its_name_and_its_disks() {
 }
 
 #[test]
+fn two_disks_swap_their_mountpoints() {
+    let simulation = Simulation::cluster(1);
+    simulation.must(0, &add_disk("/srv/b", false));
+    simulation.stop_serving(0, true);
+    for (from, to) in [("/srv/a/data-1", "/srv/b/data-1"), ("/srv/b/data-2", "/srv/a/data-2")] {
+        simulation.copy((0, from), (0, to));
+        simulation.erase(0, from);
+    }
+    simulation.settle();
+    assert!(simulation.is_up(1) && simulation.is_up(2));
+}
+
+#[test]
 fn machines_take_turns_for_a_new_setting() {
     let simulation = Simulation::cluster(3);
     simulation.on(0, |facts| facts.cluster().order(Order::Configure(METRICS_PORT, "9700")));

@@ -43,6 +43,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 struct Flaws {
     discards_journal: bool,
     discards_syncs: bool,
+    /// No server answers the question whether it runs, as if a command did not ask.
+    hides_originals: bool,
     /// Every sentence of a server is replaced by gibberish.
     garbles_messages: bool,
 }

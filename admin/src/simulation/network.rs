@@ -280,7 +280,10 @@ impl Link for Connection {
         let is_it = move |server: &super::world::Server| {
             (server.duty.listen, server.holder.role, server.holder.id) == (address, role, id)
         };
-        Box::pin(async move { self.process.simulation().world.borrow().servers().any(is_it) })
+        Box::pin(async move {
+            let simulation = self.process.simulation();
+            !simulation.flaws.hides_originals && simulation.world.borrow().servers().any(is_it)
+        })
     }
 
     fn back_up<'a>(&'a self, servers: &'a [SocketAddr], output: Output<'a>) -> Pending<'a, Summary> {

@@ -17,7 +17,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const LEAVE: Command = Command::Leave { force: false };
-const GARBLED: Flaws = Flaws { garbles_messages: true, discards_journal: false, discards_syncs: false };
+const GARBLED: Flaws =
+    Flaws { garbles_messages: true, discards_journal: false, discards_syncs: false, hides_originals: false };
 
 impl Simulation {
     /// The command fails with this cause in a copy of the world, and in the same way whatever the servers' wording is.
@@ -84,6 +85,16 @@ fn a_clone_does_not_take_the_place_of_an_original_that_has_moved() {
     simulation.fails(4, &set_address("10.0.0.5", None), Refused, "which runs at 10.0.0.33");
     simulation.change_ip(4, 3);
     simulation.fails(4, &LEAVE, Refused, "which runs at 10.0.0.33");
+}
+
+#[test]
+#[should_panic(expected = "a clone has taken the place")]
+fn without_its_check_set_address_lets_a_clone_take_the_place_of_its_original() {
+    let simulation = Simulation::cluster(3);
+    simulation.clone_machine(2, 4, true);
+    simulation
+        .fork(Flaws { hides_originals: true, ..Flaws::default() })
+        .must(4, &set_address("10.0.0.5", None));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use super::scenarios::{BACKUP, MINUTE, add_disk, replace_disk, restore, set_addr
 use super::world::MOUNTPOINTS;
 use super::{Flaws, Simulation};
 use crate::command::{Command, Mode, Source};
+use crate::env::tests::number;
 use protocol::DataServerId;
 use protocol::access::Token;
 use rand_chacha::ChaCha8Rng;
@@ -83,8 +84,6 @@ fn run(simulation: &Rc<Simulation>, tokens: &[Token], seed: u64) {
 
 #[test]
 fn invariants_hold_among_random_commands_and_faults() {
-    #[allow(clippy::disallowed_methods, reason = "it chooses the seeds")]
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (first, base) = (number("FIRST", 0), Simulation::cluster(4));
     let tokens = Vec::from_iter((0..6).map(|_| base.token(0, None)));
     base.back_up(0);

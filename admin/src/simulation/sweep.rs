@@ -26,8 +26,8 @@ impl Simulation {
     /// What an operator can rely on: the cluster, and the files that would outlast a power cut.
     fn summary(&self) -> BTreeSet<String> {
         let (mut world, mut lines) = (self.world.borrow_mut(), BTreeSet::new());
-        for number in 0..world.systems.len() {
-            let mut disk = world.systems[number].disk.clone();
+        for (number, system) in world.systems.iter().enumerate() {
+            let mut disk = system.disk.clone();
             disk.cut_power(|| false);
             let paths = disk.walk(Path::new("/")).into_iter().map(|path| path.display().to_string());
             for path in paths.filter(|path| !INCIDENTAL.iter().any(|part| path.contains(part))) {
@@ -42,11 +42,7 @@ impl Simulation {
             let is_incidental =
                 |line: &&str| ["\"restarts\"", "\"data_port\""].iter().any(|key| line.starts_with(key));
             let machine = String::from_iter(machine.map(str::trim).filter(|line| !is_incidental(line)));
-            lines.insert(format!(
-                "n{} is {machine}, and runs {} servers",
-                number + 1,
-                world.systems[number].servers.len()
-            ));
+            lines.insert(format!("n{} is {machine}, and runs {} servers", number + 1, system.servers.len()));
         }
         lines.insert(format!("in maintenance: {:?}", world.in_maintenance()));
         let ensemble = world.ensemble();

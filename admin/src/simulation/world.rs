@@ -87,8 +87,7 @@ pub(super) struct Data {
 
 impl World {
     pub(super) fn new(systems: u8) -> Self {
-        #[allow(clippy::disallowed_methods, reason = "certificates have the real time")]
-        let epoch = SystemTime::now();
+        let epoch = crate::env::tests::real_time();
         let system = |number: u8| {
             let mut disk = Disk::default();
             let dirs = ["/run/systemd/system", "/etc/systemd/system", "/sbin", "/var/lib"];

@@ -10,8 +10,8 @@ pub(crate) use nbd::NbdCommand;
 pub(crate) use s3::{DevGateway, S3Command};
 
 use crate::client_arguments::ClientArguments;
-use crate::machine::serve::background;
 use crate::metrics_flags::MetricsFlags;
+use crate::serve::background;
 use crate::tree_command::path;
 use crate::znode_session::with_session;
 use anyhow::{Context as _, anyhow};

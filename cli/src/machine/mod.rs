@@ -4,11 +4,9 @@ mod disk;
 mod flags;
 mod list;
 mod restore;
-pub(crate) mod serve;
 mod setup;
 
 pub(crate) use disk::DiskCommand;
-pub(crate) use serve::ServeCommand;
 pub(crate) use setup::{BootstrapCommand, JoinCommand, LeaveCommand};
 
 use crate::access_command::Listing;

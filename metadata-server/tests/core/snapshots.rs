@@ -279,7 +279,7 @@ fn the_files_of_a_deleted_snapshot_are_reclaimed_without_waiting_for_the_clock()
     let mut volume = Volume::new();
     (0..3_000).for_each(|number| _ = volume.file(ROOT, &number.to_string(), 0));
     let snapshot = volume.take(ROOT, 0);
-    (0..3_000).for_each(|number| _ = volume.run(unlink(&number.to_string())).expect("a removal"));
+    (0..3_000).for_each(|number| volume.run(unlink(&number.to_string())).expect("a removal"));
     assert!(volume.rig.rows(key::CHANGED) >= 3_000);
     volume.snapshots(Ask::Delete { snapshot, force: false }).expect("it is deleted");
     volume.rig.ms += 200;

@@ -17,6 +17,9 @@ const SPREAD: &[(&str, &str, usize)] = &[
     ("metadata-server", "Prep", 14),
 ];
 
+/// The types that many files take or implement, by crate, with the number of those files. Never raise one.
+const REACH: &[(&str, &str, usize)] = &[("metadata-server", "Prep", 1), ("fs-client", "ZabFs", 1)];
+
 /// The lines of product code below `dir`, without comments, each with its file and number.
 fn code_below(dir: &str) -> Vec<(String, usize, String)> {
     let mut code = Vec::new();
@@ -144,4 +147,21 @@ fn no_type_spreads_over_more_files() {
         }
     }
     assert!(faults.is_empty(), "give the new code a type of its own:\n{}", faults.join("\n"));
+}
+
+/// A method that becomes a function with the same state as its argument still counts.
+#[test]
+fn no_type_reaches_more_files() {
+    let mut faults = Vec::new();
+    for (member, name, limit) in REACH {
+        let lines = code_below(&format!("{member}/src"));
+        let naming = lines.iter().filter(|(.., code)| words(code).any(|word| word == *name));
+        let files = BTreeSet::from_iter(naming.map(|(file, ..)| file)).len();
+        if files > *limit {
+            faults.push(format!("{member}: {files} files name {name}; pass new code only what it needs"));
+        } else if files < *limit {
+            faults.push(format!("{member}: only {files} files name {name} now; lower its number in REACH"));
+        }
+    }
+    assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }

@@ -74,6 +74,8 @@ fn state_size(scene: &Scene) -> anyhow::Result<()> {
 fn sole_server(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, ..Options::default() })?;
     scene.mount_with(&cluster, "a", "cache=full")?;
+    /// The segments of the log that are in use, and the spare ones. An archive would add as much as the files have.
+    const LOG_BYTES: u64 = 5 * (16 << 20);
     let bytes = 2 * FILES * FILE_BYTES;
     let fill =
         format!("mkdir a/d; head -c {bytes} /dev/urandom | split -b 16000 -a 4 - a/d/; cat a/.zabfs/sync");
@@ -83,7 +85,7 @@ fn sole_server(scene: &Scene) -> anyhow::Result<()> {
     let directory = format!("du -sB1 '{}/metadata-1' | cut -f1", cluster.layout().dir().display());
     wait_until("the directory to take little more than the files", LIMIT, || {
         let (shown, taken) = (state_in_df()?, figure(&directory)?);
-        ensure!(shown > bytes && taken < bytes * 3 / 2, "df shows {shown} bytes, and du {taken}");
+        ensure!(shown > bytes && taken < shown + LOG_BYTES, "df shows {shown} bytes, and du {taken}");
         Ok(())
     })?;
     scene.bash(60, "rm -r a/d; cat a/.zabfs/sync")?;

@@ -176,7 +176,7 @@ pub(crate) fn check_unneeded(facts: &Facts, disk: &Server) -> Plan {
 
 /// Finds missing disks at the machine's other mountpoints.
 pub(crate) fn follow_moves(facts: &Facts) -> Plan {
-    let machine = facts.machine()?;
+    let (machine, mut moved) = (facts.machine()?, Vec::new());
     for disk in machine.disks() {
         if facts.is_present(disk)? {
             continue;
@@ -190,11 +190,11 @@ pub(crate) fn follow_moves(facts: &Facts) -> Plan {
                     disk.id,
                     escape_path(&store.dir)
                 ))?;
-                facts.update_machine(|machine| {
-                    machine.put_disk(Server { dir: store.dir.clone(), ..disk.clone() })
-                })?;
+                moved.push(Server { dir: store.dir.clone(), ..disk.clone() });
+                break;
             }
         }
     }
-    Ok(())
+    // All at once: a disk's old mountpoint may be the new one of the next.
+    facts.update_machine(|machine| moved.iter().for_each(|disk| machine.put_disk(disk.clone())))
 }
