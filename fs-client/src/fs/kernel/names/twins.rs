@@ -20,20 +20,42 @@ use crate::os::boottime;
 use crate::special::Node;
 use protocol::{Attr, Errno, FileKind, InodeId};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A caller that was told ESTALE so recently may be on its last attempt.
 const RETRIES_WITHIN: Duration = Duration::from_secs(1);
 
-/// Those that the kernel has and has not used, by node, with the name that their inode has lost.
+/// Most threads in [`Twins::early`]; the oldest is forgotten.
+const EARLY_MAX: usize = 64;
+
 #[derive(Default)]
-pub(in crate::fs) struct Twins(RefCell<BTreeMap<u64, (InodeId, FileKind, KernelName)>>);
+pub(in crate::fs) struct Twins {
+    /// Those that the kernel has and has not used, by node, with the name that their inode has lost.
+    unused: RefCell<BTreeMap<u64, (InodeId, FileKind, KernelName)>>,
+    /// Threads that were told ESTALE before the lost name had expired. Their retry can get a twin again, and its age does not
+    /// show that it is a retry: it may have waited in the kernel, for the lock that also holds the expiry up.
+    early: RefCell<VecDeque<(u32, InodeId, KernelName)>>,
+}
 
 impl Twins {
     pub(in crate::fs) fn forget(&self, node: u64) {
-        self.0.borrow_mut().remove(&node);
+        self.unused.borrow_mut().remove(&node);
+    }
+
+    fn note_early(&self, thread: u32, inode: InodeId, lost: KernelName) {
+        let mut early = self.early.borrow_mut();
+        if early.len() >= EARLY_MAX {
+            early.pop_front();
+        }
+        early.push_back((thread, inode, lost));
+    }
+
+    fn take_early(&self, thread: u32, inode: InodeId, lost: &KernelName) -> bool {
+        let mut early = self.early.borrow_mut();
+        let at = early.iter().position(|told| (told.0, told.1, &told.2) == (thread, inode, lost));
+        at.and_then(|at| early.remove(at)).is_some()
     }
 }
 
@@ -55,7 +77,7 @@ impl ZabFs {
         }
         let view = ViewId { twin: Some(request.unique), ..self.outside(name.0).0 };
         let entry = self.view_entry(view, self.node_id(attr.inode), attr);
-        self.names.twins.0.borrow_mut().insert(entry.node, (attr.inode, attr.kind, lost));
+        self.names.twins.unused.borrow_mut().insert(entry.node, (attr.inode, attr.kind, lost));
         Some(Ok(entry))
     }
 
@@ -129,7 +151,7 @@ impl ZabFs {
         thread: u32,
         operation: &Operation,
     ) -> Result<(), Errno> {
-        let Some((inode, kind, lost)) = self.names.twins.0.borrow().get(&node).cloned() else {
+        let Some((inode, kind, lost)) = self.names.twins.unused.borrow().get(&node).cloned() else {
             return Ok(());
         };
         let needs_inode = match operation {
@@ -141,12 +163,17 @@ impl ZabFs {
             _ => return Ok(()),
         };
         self.names.twins.forget(node);
-        if !needs_inode && self.names.vanished.was_told_within(thread, RETRIES_WITHIN) {
+        let is_retry = self.names.twins.take_early(thread, inode, &lost)
+            || self.names.vanished.was_told_within(thread, RETRIES_WITHIN);
+        if !needs_inode && is_retry {
             return Ok(());
         }
         let (until, mut backoff) = (Instant::now() + self.expiry_timeout(), Backoff::short());
-        while self.names.unleased.borrow().names_of(inode).any(|name| *name == lost) && Instant::now() < until
-        {
+        while self.names.unleased.borrow().names_of(inode).any(|name| *name == lost) {
+            if Instant::now() >= until {
+                self.names.twins.note_early(thread, inode, lost);
+                break;
+            }
             backoff.wait().await;
         }
         self.names.vanished.note(thread, super::Named::Inode);
