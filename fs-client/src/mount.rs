@@ -14,6 +14,7 @@ use crate::meta::MetaConfig;
 use crate::mount_flags::FlagChanges;
 use crate::mount_options::{CacheMode, CacheOptions, MountConfig};
 use crate::os;
+use crate::snapshot::JobSnapshot;
 use futures_util::future::LocalBoxFuture;
 use protocol::Errno;
 use protocol::access::is_revoked_message;
@@ -119,6 +120,9 @@ pub struct RunOptions {
     pub always_writes_through: Option<bool>,
     /// `-o exclusive`. It has no effect on a snapshot, or with a read-only certificate.
     pub exclusive: Option<Exclusive>,
+    /// For `zabfs snapshot run`: the snapshot to mount in place of the subtree.
+    #[doc(hidden)]
+    pub job: Option<JobSnapshot>,
 }
 
 /// As [`run`], with further settings.
@@ -289,6 +293,12 @@ impl Session {
         {
             fs.meta.close(connection::CLOSE_TIMEOUT).await;
             return Err(RunError::Subtree { path: config.subtree.clone(), why: errno.to_string() });
+        }
+        if let Some(job) = &options.job
+            && let Err(errno) = fs.enter_job(job).await
+        {
+            fs.meta.close(connection::CLOSE_TIMEOUT).await;
+            return Err(RunError::Subtree { path: format!("snapshot {}", job.id), why: errno.to_string() });
         }
         if let Some(exclusive) =
             options.exclusive.as_ref().filter(|_| in_snapshot.is_none() && !connection.read_only)

@@ -1,4 +1,4 @@
-//! The command that runs under a lock or on a record, and everything that it starts.
+//! The command that runs under a lock, on a record or on a snapshot, and everything that it starts.
 
 use crate::runtime::Termination;
 use anyhow::Context as _;
@@ -20,13 +20,13 @@ use tokio::time::{Instant, sleep};
 const KILL_AFTER: Duration = Duration::from_millis(500);
 const CHECK_EVERY: Duration = Duration::from_millis(10);
 
-/// The exit status after the lock or record was lost: EX_TEMPFAIL of sysexits.h.
-pub(super) const LOST: u8 = 75;
+/// The exit status after the lock, record or mount was lost: EX_TEMPFAIL of sysexits.h.
+pub(crate) const LOST: u8 = 75;
 /// The exit status after a signal ended the wait, as a shell reports SIGTERM.
 pub(super) const INTERRUPTED: u8 = 128 + libc::SIGTERM as u8;
 
 /// Runs the command until it ends, or until `what` is `lost`. Returns the exit status.
-pub(super) async fn supervise(
+pub(crate) async fn supervise(
     command: &mut Command,
     mut lost: Pin<&mut impl Future<Output = ()>>,
     signals: &mut Termination,

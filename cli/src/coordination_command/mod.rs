@@ -1,6 +1,6 @@
 //! Coordination without a mount: `zabfs lock`, `elect`, `locks`, `queue`, `watch` and `txn`. And `zabfs inotify`, which needs one.
 
-mod child;
+pub(crate) mod child;
 mod inotify;
 mod list;
 mod lock;

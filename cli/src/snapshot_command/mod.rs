@@ -7,11 +7,13 @@
 //! | `transfer` | `send`, and the pipe between a cluster and a local directory |
 //! | `receive` | `receive` |
 //! | `mirror` | `mirror` and `mirrors` |
+//! | `job` | `run` |
 //! | `restore` | `restore` |
 //! | `import` | `import` |
 
 mod catalog;
 mod import;
+mod job;
 mod mirror;
 mod receive;
 mod report;
@@ -63,9 +65,14 @@ pub(crate) enum SnapshotCommand {
     Receive(receive::Receive),
     /// Take a snapshot, and bring a local directory up to date with it
     Mirror(With<mirror::Mirror>),
-    /// List the mirrors with their last successes
+    /// Take a snapshot, mount it, and run a command such as a backup program
+    ///
+    /// The mount is /run/zabfs/jobs/JOB, which ZABFS_SNAPSHOT names too. Its inode numbers are the same in every run. The exit status is
+    /// the command's, or 75 if the mount was lost. 'mirrors' lists the last success, and the cluster warns when a job is late.
+    Run(With<job::Job>),
+    /// List the mirrors and jobs with their last successes
     Mirrors(With<mirror::Mirrors>),
-    /// Bring a mirror into this cluster, with its znodes, S3 headers, quotas, pools and flags
+    /// Bring a mirror or a restored backup into this cluster, with its znodes, S3 headers, quotas, pools and flags
     Import(With<import::Import>),
 }
 
@@ -161,6 +168,7 @@ pub(crate) struct Usage {
 impl SnapshotCommand {
     pub(crate) fn run(self) -> Result<ExitCode> {
         let result = match self {
+            Self::Run(command) => return command.own.run(&command.client),
             Self::Create(command) => command.run(Create::run),
             Self::List(command) => command.run(report::list),
             Self::Delete(command) => command.run(Delete::run),

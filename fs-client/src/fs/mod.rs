@@ -114,6 +114,8 @@ pub(crate) struct Behavior {
 struct MountState {
     /// The alias of the root, if a snapshot is mounted.
     snapshot_root: Cell<Option<InodeId>>,
+    /// The top of a job's snapshot has a real `.zabfs`, which hides the special directory.
+    hides_special: Cell<bool>,
     behavior: Cell<Behavior>,
     /// The root's attributes and access ACL as they were seen last.
     root_seen: RefCell<Option<Attr>>,

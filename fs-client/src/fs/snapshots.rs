@@ -6,6 +6,7 @@ use super::{ALWAYS_READY, Answer, ROOT_NODE, UNCACHED, ZabFs};
 use crate::fuse::abi::fopen;
 use crate::fuse::operation::LockKind;
 use crate::fuse::{Entry, Opened, Operation, Reply, RequestHeader};
+use crate::snapshot::JobSnapshot;
 use protocol::{Attr, EntryName, Errno, InodeId};
 use std::rc::Rc;
 
@@ -24,11 +25,24 @@ impl ZabFs {
         Ok(())
     }
 
+    /// Makes the snapshot of a job the root of this mount.
+    pub(crate) async fn enter_job(&self, job: &JobSnapshot) -> Result<(), Errno> {
+        let snapshots = self.engine.snapshots();
+        let top = snapshots.enter_job(job).await?;
+        self.state.snapshot_root.set(Some(top));
+        match snapshots.lookup(top, EntryName::new(crate::special::NAME)?).await {
+            Err(Errno::ENOENT) => Ok(()),
+            found => found.map(|_| self.state.hides_special.set(true)),
+        }
+    }
+
     /// The alias that a request is about, if any.
     pub(super) fn alias_of(&self, node: u64, operation: &Operation) -> Option<InodeId> {
         match operation {
             _ if node != ROOT_NODE => Some(InodeId(node)).filter(|inode| crate::engine::is_alias(*inode)),
-            Operation::Lookup { name } if self.is_special(node, name) => None,
+            Operation::Lookup { name } if self.is_special(node, name) && !self.state.hides_special.get() => {
+                None
+            }
             _ => self.state.snapshot_root.get(),
         }
     }
@@ -63,6 +77,11 @@ impl ZabFs {
         request: RequestHeader,
         operation: Operation,
     ) -> Answer {
+        let answer = self.answer_in_snapshot(request, operation).await;
+        answer.inspect_err(|errno| self.engine.snapshots().note_error(InodeId(request.node), *errno))
+    }
+
+    async fn answer_in_snapshot(self: &Rc<Self>, request: RequestHeader, operation: Operation) -> Answer {
         let (node, inode) = (request.node, InodeId(request.node));
         let (snapshots, namespace) = (self.engine.snapshots(), &self.engine.namespace);
         match operation {

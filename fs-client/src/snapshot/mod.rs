@@ -1,7 +1,12 @@
 //! Reading snapshots by inode number, for commands. Programs read them by path, below `.snap`.
 
+mod job;
+#[doc(hidden)]
+pub mod portable;
 mod writer;
 
+#[doc(hidden)]
+pub use job::JobSnapshot;
 #[doc(hidden)]
 pub use writer::ChunkWriter;
 

@@ -1,6 +1,6 @@
 //! `zabfs snapshot mirror`. The cluster holds the snapshot that the target has, until the target has the next on stable storage.
 
-mod records;
+pub(super) mod records;
 
 use super::catalog::{Catalog, now};
 use super::transfer::{allow_deep_trees, pipe, show, warn_of};

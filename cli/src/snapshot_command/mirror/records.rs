@@ -1,4 +1,4 @@
-//! The cluster's records of its mirrors, and `zabfs snapshot mirrors`. Until an upgrade is finished there are none.
+//! The cluster's records of its mirrors and jobs, and `zabfs snapshot mirrors`. Until an upgrade is finished there are none.
 
 use crate::admin_client::WRONG_KIND;
 use crate::snapshot_command::catalog::Catalog;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 #[derive(Debug, Args)]
 pub(crate) struct Mirrors {
-    /// Stop watching this mirror; its files and its held snapshot stay
+    /// Stop watching this mirror, or with job:JOB a job; its files and its held snapshot stay
     #[arg(long, value_name = "[HOST:]TARGET")]
     forget: Option<OsString>,
     /// As JSON
@@ -25,7 +25,7 @@ pub(crate) struct Mirrors {
 }
 
 /// The seconds of `--late-after`; 0 for never.
-pub(super) fn parse_limit(text: &str) -> Result<u64, String> {
+pub(in crate::snapshot_command) fn parse_limit(text: &str) -> Result<u64, String> {
     match humantime::parse_duration(text.trim()) {
         _ if text.trim().eq_ignore_ascii_case("never") => Ok(0),
         Ok(limit) if limit.as_secs() > 0 => Ok(limit.as_secs()),
@@ -33,8 +33,8 @@ pub(super) fn parse_limit(text: &str) -> Result<u64, String> {
     }
 }
 
-/// The host and the path of a target.
-pub(super) struct Place(Vec<u8>);
+/// The host and the path of a target, or `job:` and the name of a job.
+pub(in crate::snapshot_command) struct Place(Vec<u8>);
 
 impl Place {
     /// Symbolic links are not resolved, because they may be on a disk that is not mounted.
@@ -42,6 +42,16 @@ impl Place {
         let path: PathBuf = std::path::absolute(target)?.components().collect();
         let host = std::fs::read("/proc/sys/kernel/hostname").unwrap_or_default();
         Ok(Self([host.trim_ascii(), b":", path.as_os_str().as_encoded_bytes()].concat()))
+    }
+
+    pub(in crate::snapshot_command) fn of_job(name: impl std::fmt::Display) -> Self {
+        Self(format!("job:{name}").into_bytes())
+    }
+
+    /// The path of the recorded directory, unless there is no record or the directory was removed.
+    pub(in crate::snapshot_command) async fn directory(&self, catalog: &Catalog) -> Result<Option<Vec<u8>>> {
+        let record = all(catalog).await?.into_iter().find(|mirror| mirror.place == self.0);
+        Ok(record.map(|record| record.path).filter(|path| !path.is_empty()))
     }
 
     /// Whether a mirror has succeeded at this path on any host. A host's name can change, as that of a container does.
@@ -59,7 +69,11 @@ impl Place {
     }
 
     /// Returns whether the cluster keeps records.
-    pub(super) async fn change(&self, catalog: &Catalog, change: MirrorChange) -> Result<bool> {
+    pub(in crate::snapshot_command) async fn change(
+        &self,
+        catalog: &Catalog,
+        change: MirrorChange,
+    ) -> Result<bool> {
         let changed = catalog.meta.snapshot(Request::ChangeMirror { place: self.0.clone(), change }).await;
         changed.map(|reply| reply != Reply::NeedsUpgrade).context("cannot record the mirror in the cluster")
     }

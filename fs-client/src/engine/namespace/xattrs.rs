@@ -37,6 +37,9 @@ impl Namespace {
 
     pub(crate) async fn xattr(&self, inode: InodeId, name: Vec<u8>) -> Result<Vec<u8>, Errno> {
         check_name(&name)?;
+        if let Some((job, inode)) = self.contents.snapshots.job_xattrs(inode) {
+            return Box::pin(job.value(inode, &name)).await;
+        }
         if is_alias(inode) {
             let reading = self.contents.snapshots.metadata(
                 inode,
@@ -86,8 +89,9 @@ impl Namespace {
         inode: InodeId,
         sees_trusted: impl FnOnce() -> bool,
     ) -> Result<Vec<Vec<u8>>, Errno> {
-        let mut names = match is_alias(inode) {
-            true => match Box::pin(self.contents.snapshots.metadata(
+        let mut names = match self.contents.snapshots.job_xattrs(inode) {
+            Some((job, inode)) => Box::pin(job.names(inode)).await?,
+            None if is_alias(inode) => match Box::pin(self.contents.snapshots.metadata(
                 inode,
                 ReadOp::Listxattr,
                 Ok(MetaReply::Done),
@@ -97,7 +101,7 @@ impl Namespace {
                 MetaReply::Names(names) => names,
                 _ => Vec::new(),
             },
-            false => self.meta.list_xattrs(inode).await?,
+            None => self.meta.list_xattrs(inode).await?,
         };
         let is_trusted = |name: &Vec<u8>| name.starts_with(b"trusted.");
         if names.iter().any(is_trusted) && !sees_trusted() {

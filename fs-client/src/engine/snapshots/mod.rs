@@ -1,6 +1,7 @@
 //! `.snap`, and the read-only trees below it. Their inodes have [aliases], which the other parts of the engine pass on to here.
 
 mod aliases;
+mod job;
 
 pub(crate) use aliases::is_alias;
 
@@ -8,14 +9,15 @@ use crate::core::cache::Listed;
 use crate::data::DataClient;
 use crate::meta::{MetaClient, MetaFailure};
 use crate::os;
-use crate::snapshot::{SnapshotReader, UNEXPECTED};
+use crate::snapshot::{JobSnapshot, SnapshotReader, UNEXPECTED};
 use aliases::{Aliases, Place};
 use bytes::Bytes;
+use job::JobXattrs;
 use protocol::data_call::Question;
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::snapshot::{Reply, Request};
 use protocol::{Attr, EntryName, Errno, FileView, InodeId};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
@@ -40,6 +42,8 @@ pub(crate) struct Snapshots {
     views: RefCell<VecDeque<(InodeId, Rc<FileView>)>>,
     /// Each until the horizon at which it came: for so long a deleted snapshot may still show them.
     attrs: RefCell<BTreeMap<InodeId, (Attr, Duration)>>,
+    /// Set if the mount shows the snapshot of a job.
+    job: OnceCell<JobXattrs>,
 }
 
 impl Snapshots {
@@ -51,6 +55,7 @@ impl Snapshots {
             aliases: RefCell::default(),
             views: RefCell::default(),
             attrs: RefCell::default(),
+            job: OnceCell::new(),
         }
     }
 
@@ -85,6 +90,24 @@ impl Snapshots {
             found = self.lookup(found.inode, EntryName::new(name)?).await?;
         }
         if found.kind == protocol::FileKind::Directory { Ok(found.inode) } else { Err(Errno::ENOTDIR) }
+    }
+
+    /// Shows the portable attributes from now on. Returns the top of the snapshot.
+    pub(crate) async fn enter_job(&self, job: &JobSnapshot) -> Result<InodeId, Errno> {
+        self.job.get_or_init(|| JobXattrs::new(job.clone(), self.reader.clone()));
+        Ok(self.attr(self.alias(Some((job.id, job.directory)), job.directory)).await?.inode)
+    }
+
+    /// The extended attributes of a job's snapshot, and the number by which they know this alias.
+    pub(crate) fn job_xattrs(&self, alias: InodeId) -> Option<(&JobXattrs, InodeId)> {
+        self.job.get().filter(|_| is_alias(alias)).map(|job| (job, self.original(alias)))
+    }
+
+    /// Tells the job, if there is one, that a request has failed.
+    pub(crate) fn note_error(&self, alias: InodeId, errno: Errno) {
+        if let Some((job, inode)) = self.job_xattrs(alias) {
+            job.snapshot.note_error(inode, errno);
+        }
     }
 
     async fn find(&self, directory: InodeId, name: Option<EntryName>) -> Result<(u64, Attr), Errno> {

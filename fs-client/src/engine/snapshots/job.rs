@@ -1,0 +1,106 @@
+//! The extended attributes of a [`JobSnapshot`]. An inode that has none of its own and no properties costs one request.
+
+use crate::meta::MetaFailure;
+use crate::snapshot::portable::{LOST, MANIFEST_XATTR, Manifest, RESERVED, escape};
+use crate::snapshot::{JobSnapshot, SnapshotReader, UNEXPECTED};
+use protocol::meta::{MetaReply, ReadOp, XATTR_VALUE_MAX};
+use protocol::snapshot::{PROPERTIES_XATTR, Property, Reply, Request};
+use protocol::{Errno, FileKind, InodeId};
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+/// Listings that are kept of the inodes read last. Each has the names, and at most 64 KiB of properties.
+const LISTINGS_MAX: usize = 64;
+
+enum Value {
+    /// The inode's own attribute, which has this name in the snapshot.
+    Stored(Vec<u8>),
+    Made(Vec<u8>),
+}
+
+type Listing = Vec<(Vec<u8>, Value)>;
+
+pub(crate) struct JobXattrs {
+    pub(super) snapshot: JobSnapshot,
+    reader: SnapshotReader,
+    listings: RefCell<VecDeque<(InodeId, Rc<Listing>)>>,
+}
+
+impl JobXattrs {
+    pub(super) fn new(snapshot: JobSnapshot, reader: SnapshotReader) -> Self {
+        Self { snapshot, reader, listings: RefCell::default() }
+    }
+
+    pub(crate) async fn names(&self, inode: InodeId) -> Result<Vec<Vec<u8>>, Errno> {
+        Ok(self.listing(inode).await?.iter().map(|(name, _)| name.clone()).collect())
+    }
+
+    pub(crate) async fn value(&self, inode: InodeId, name: &[u8]) -> Result<Vec<u8>, Errno> {
+        let listing = self.listing(inode).await?;
+        match &listing.iter().find(|(shown, _)| shown == name).ok_or(Errno::ENODATA)?.1 {
+            Value::Made(value) => Ok(value.clone()),
+            Value::Stored(name) => {
+                match self
+                    .reader
+                    .metadata(self.snapshot.id, ReadOp::Getxattr { inode, name: name.clone() })
+                    .await?
+                {
+                    MetaReply::Bytes(value) => Ok(value),
+                    _ => Err(UNEXPECTED.into()),
+                }
+            }
+        }
+    }
+
+    async fn listing(&self, inode: InodeId) -> Result<Rc<Listing>, MetaFailure> {
+        if let Some((_, listing)) = self.listings.borrow().iter().find(|(known, _)| *known == inode) {
+            return Ok(listing.clone());
+        }
+        let listing = Rc::new(self.fetch(inode).await?);
+        let mut listings = self.listings.borrow_mut();
+        listings.truncate(LISTINGS_MAX - 1);
+        listings.push_front((inode, listing.clone()));
+        Ok(listing)
+    }
+
+    async fn fetch(&self, inode: InodeId) -> Result<Listing, MetaFailure> {
+        let JobSnapshot { cluster, id: snapshot, directory, .. } = self.snapshot;
+        let Reply::Described(mut all) =
+            self.reader.ask(Request::Describe { snapshot, inodes: vec![inode] }).await?
+        else {
+            return Err(UNEXPECTED);
+        };
+        let described = all.pop().flatten().ok_or(Errno::ESTALE)?;
+        let mut listing = if described.has_xattrs { self.contents(inode).await? } else { Vec::new() };
+        // Linux allows no `user.` attribute on other kinds.
+        let entries = match described.attr.kind {
+            FileKind::Directory => described.attr.size,
+            FileKind::File if !listing.is_empty() => 0,
+            _ => return Ok(listing),
+        };
+        let origin = (inode == directory).then(|| format!("{cluster} {snapshot}"));
+        let manifest = Manifest { xattrs: listing.len() as u64, entries, origin };
+        listing.insert(0, (MANIFEST_XATTR.to_vec(), Value::Made(manifest.encode())));
+        Ok(listing)
+    }
+
+    /// An inode's properties, and then its own attributes.
+    async fn contents(&self, inode: InodeId) -> Result<Listing, MetaFailure> {
+        let snapshot = self.snapshot.id;
+        let (Reply::Properties(properties, true), MetaReply::Names(names)) = (
+            self.reader.ask(Request::Properties { snapshot, inode }).await?,
+            self.reader.metadata(snapshot, ReadOp::Listxattr(inode)).await?,
+        ) else {
+            return Err(UNEXPECTED);
+        };
+        let mut encoded = Property::encode(&properties);
+        if encoded.len() > XATTR_VALUE_MAX {
+            self.snapshot.note_failure(inode, "its properties are too large for an extended attribute");
+            encoded = LOST.to_vec();
+        }
+        let made = (!properties.is_empty()).then(|| (PROPERTIES_XATTR.to_vec(), Value::Made(encoded)));
+        let stored = names.into_iter().map(|name| (escape(&name, &RESERVED), Value::Stored(name)));
+        Ok(made.into_iter().chain(stored).collect())
+    }
+}
