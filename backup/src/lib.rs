@@ -13,7 +13,7 @@
 //! | `verify` | steps compared with a local directory |
 //! | `properties` | the state that POSIX has no place for, as an extended attribute |
 //! | [`restore`] | a tree of the cluster put back as a snapshot has it |
-//! | [`import`] | a mirror brought into a cluster |
+//! | [`import`] | a mirror, or a tree that a backup program has restored, brought into a cluster |
 
 mod changes;
 mod diff;

@@ -17,7 +17,7 @@ pub(crate) const INCOMPLETE: &[u8] = b".zabfs-incomplete";
 /// Collects a transfer while the target is still whole. It is renamed to [`INCOMPLETE`] before the first change.
 pub(crate) const STAGING: &[u8] = b".zabfs-staging";
 /// Says which snapshot a target holds: an extended attribute, or else a file.
-pub(crate) const MARK_XATTR: &[u8] = b"user.zabfs.received";
+pub(crate) const MARK_XATTR: &[u8] = fs_client::snapshot::portable::MIRROR_XATTR;
 pub(crate) const MARK_FILE: &[u8] = b".zabfs-received";
 /// Names at the top that no stream may have.
 pub(crate) const RESERVED: [&[u8]; 3] = [INCOMPLETE, STAGING, MARK_FILE];

@@ -4,19 +4,13 @@
 
 use crate::step::Attributes;
 use bytes::Bytes;
+pub(crate) use fs_client::snapshot::portable::LOST;
+use fs_client::snapshot::portable::{escape, unescape};
 use protocol::snapshot::{PROPERTIES_XATTR, Property};
 
-const ESCAPE: u8 = b'+';
-/// In place of properties that were too large. It does not decode.
-pub(crate) const LOST: &[u8] = b"lost";
-
-fn is_ambiguous(name: &[u8]) -> bool {
-    name.strip_prefix(PROPERTIES_XATTR).is_some_and(|rest| rest.iter().all(|byte| *byte == ESCAPE))
-}
-
 pub(crate) fn add(xattrs: &mut Vec<(Bytes, Bytes)>, properties: &[Property]) {
-    for (name, _) in xattrs.iter_mut().filter(|(name, _)| is_ambiguous(name)) {
-        *name = [&name[..], &[ESCAPE]].concat().into();
+    for (name, _) in xattrs.iter_mut() {
+        *name = escape(name, &[PROPERTIES_XATTR]).into();
     }
     xattrs.extend(
         (!properties.is_empty()).then(|| (PROPERTIES_XATTR.into(), Property::encode(properties).into())),
@@ -26,12 +20,16 @@ pub(crate) fn add(xattrs: &mut Vec<(Bytes, Bytes)>, properties: &[Property]) {
 impl Attributes {
     /// Leaves the extended attributes that the file had in its cluster. `None` if the properties cannot be decoded.
     pub fn take_properties(&mut self) -> Option<Vec<Property>> {
-        let stored = self.xattrs.extract_if(.., |(name, _)| name == PROPERTIES_XATTR).last();
-        self.xattrs
-            .iter_mut()
-            .filter(|(name, _)| is_ambiguous(name))
-            .for_each(|(name, _)| name.truncate(name.len() - 1));
-        stored.map_or(Some(Vec::new()), |(_, value)| Property::decode(&value))
+        self.take_xattr(PROPERTIES_XATTR).map_or(Some(Vec::new()), |value| Property::decode(&value))
+    }
+
+    /// Removes the attribute of a reserved name, and gives that name back to the file's own attribute.
+    pub(crate) fn take_xattr(&mut self, reserved: &[u8]) -> Option<Bytes> {
+        let stored = self.xattrs.extract_if(.., |(name, _)| name == reserved).last();
+        for (name, _) in &mut self.xattrs {
+            name.truncate(unescape(name, &[reserved]).len());
+        }
+        stored.map(|(_, value)| value)
     }
 }
 

@@ -5,6 +5,7 @@
 use super::abilities::Abilities;
 use super::entry::Entry;
 use super::file::{self, CHANGED, as_path};
+use super::origin::Origin;
 use super::{Event, MARK, Reporter};
 use crate::Work;
 use crate::local::Tree;
@@ -41,6 +42,7 @@ pub(super) struct Copier<'a, 'r> {
     client: &'a Client,
     znodes: &'a Znodes,
     abilities: &'a Abilities,
+    origin: Origin,
     reporter: &'a mut Reporter<'r>,
     /// The first name of each file with several, by its inode in the mirror.
     linked: BTreeMap<u64, (Dir, std::path::PathBuf)>,
@@ -61,11 +63,12 @@ impl<'a, 'r> Copier<'a, 'r> {
     pub(super) fn new(
         (client, znodes): (&'a Client, &'a Znodes),
         abilities: &'a Abilities,
+        origin: Origin,
         all: Work,
         reporter: &'a mut Reporter<'r>,
     ) -> Self {
         let (linked, waiting, restrictions, done) = Default::default();
-        Self { client, znodes, abilities, reporter, linked, waiting, restrictions, done, all }
+        Self { client, znodes, abilities, origin, reporter, linked, waiting, restrictions, done, all }
     }
 
     pub(super) async fn run(mut self, tree: &mut Tree, top: Dir) -> Result<()> {
@@ -103,7 +106,7 @@ impl<'a, 'r> Copier<'a, 'r> {
     }
 
     fn read(&self, tree: &mut Tree, path: &TreePath) -> Result<Entry> {
-        let mut entry = Entry::read(tree, path)?;
+        let mut entry = Entry::read(tree, self.origin, path)?;
         self.abilities.filter(path, &mut entry.properties);
         Ok(entry)
     }

@@ -1,8 +1,10 @@
-//! One entry of a mirror.
+//! One entry of a mirror, or of a restored tree.
 
-use crate::local::{Handle, LOST_AND_FOUND, RESERVED, Tree, is_local_xattr};
+use super::origin::{self, Origin};
+use crate::local::{Handle, LOST_AND_FOUND, MARK_XATTR, RESERVED, Tree, is_local_xattr};
 use crate::step::{Attributes, Node, TreePath};
 use anyhow::Result;
+use fs_client::snapshot::portable::MANIFEST_XATTR;
 use protocol::snapshot::Property;
 use protocol::znode::Lifetime;
 use protocol::{EntryName, Timestamp};
@@ -17,10 +19,13 @@ pub(super) struct Entry {
     pub(super) attributes: Attributes,
     pub(super) properties: Vec<Property>,
     pub(super) has_bad_properties: bool,
+    origin: Origin,
+    /// The manifest of a restored inode, and the number of its other extended attributes.
+    manifest: Option<(bytes::Bytes, usize)>,
 }
 
 impl Entry {
-    pub(super) fn read(tree: &mut Tree, path: &TreePath) -> Result<Self> {
+    pub(super) fn read(tree: &mut Tree, origin: Origin, path: &TreePath) -> Result<Self> {
         let (handle, mut xattrs) = (tree.get(path)?, Vec::new());
         let stat = handle.stat()?;
         let node = match FileType::from_raw_mode(stat.st_mode) {
@@ -50,9 +55,35 @@ impl Entry {
             mtime,
             xattrs,
         };
+        let mut manifest = None;
+        if origin == Origin::Restored {
+            manifest = attributes.take_xattr(MANIFEST_XATTR).map(|value| (value, attributes.xattrs.len()));
+            attributes.take_xattr(MARK_XATTR);
+        }
         let properties = attributes.take_properties();
         let (has_bad_properties, properties) = (properties.is_none(), properties.unwrap_or_default());
-        Ok(Self { path: path.clone(), handle, stat, node, attributes, properties, has_bad_properties })
+        Ok(Self {
+            path: path.clone(),
+            handle,
+            stat,
+            node,
+            attributes,
+            properties,
+            has_bad_properties,
+            origin,
+            manifest,
+        })
+    }
+
+    /// What a backup program has dropped of this inode, which has so many entries.
+    pub(super) fn gaps(&self, entries: usize) -> Vec<String> {
+        let Some((manifest, xattrs)) = &self.manifest else { return Vec::new() };
+        origin::gaps(manifest, *xattrs as u64, entries as u64)
+    }
+
+    /// Whether it is a directory of a restored tree that has not been given its attributes.
+    pub(super) fn lacks_manifest(&self) -> bool {
+        self.origin == Origin::Restored && self.node == Node::Directory && self.manifest.is_none()
     }
 
     /// A directory's entries, without those that belong to the mirror or its disk.
@@ -65,6 +96,7 @@ impl Entry {
         };
         names.retain(|name| {
             !self.path.0.is_empty()
+                || self.origin == Origin::Restored
                 || !(RESERVED.contains(&&name[..]) || (name == LOST_AND_FOUND && is_unused(name)))
         });
         names.sort();

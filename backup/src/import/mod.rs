@@ -1,10 +1,12 @@
-//! Bringing a mirror into a cluster, with the properties that it keeps. The mirror is only read.
+//! Bringing a mirror into a cluster, with the properties that it keeps. The mirror is only read. A tree that a backup program
+//! has restored from the mount of a job is taken in the same way.
 //!
 //! The new directory has a mark until the walk has ended, so the same command can go on, and no other directory is written to.
 //!
 //! | module | job |
 //! |---|---|
 //! | this one | the check, and the mark |
+//! | `origin` | telling a mirror from a restored tree |
 //! | `entry` | reading the mirror |
 //! | `abilities` | the properties that this cluster can take (pure) |
 //! | `copy` | the walk that writes the tree |
@@ -14,14 +16,15 @@ mod abilities;
 mod copy;
 mod entry;
 mod file;
+mod origin;
 
+use crate::Work;
 use crate::local::Tree;
 use crate::receive::state;
 use crate::source::WRONG_KIND;
 use crate::step::{Node, TreePath};
-use crate::{Holding, Work};
 use abilities::Abilities;
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use copy::Copier;
 use entry::Entry;
 pub use file::{set_attributes, system_time};
@@ -29,10 +32,11 @@ use fs_client::client::{Client, SetXattr};
 use fs_client::meta::znodes::Znodes;
 use fs_client::status_text::bytes;
 use futures_util::future::LocalBoxFuture;
+use origin::Origin;
 use protocol::meta::{MetaReply, PoolStatus, ReadOp};
 use protocol::text::{escape, escape_path};
 use protocol::znode::export::Step;
-use rustix::fs::{FlockOperation, OFlags, flock};
+use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -41,6 +45,16 @@ use std::time::Duration;
 /// Marks the top of an unfinished import. Its value names the mirror's snapshot.
 const MARK: &str = "trusted.zabfs.importing";
 const STATUS_PATIENCE: Duration = Duration::from_secs(30);
+
+/// How to import.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// Only check, and name what cannot be brought back.
+    pub is_dry: bool,
+    /// A directory without a mark is taken for a part of a restored tree.
+    pub may_be_unmarked: bool,
+}
 
 /// What an import tells its user.
 #[derive(Debug)]
@@ -70,15 +84,25 @@ impl Reporter<'_> {
 /// Copies `mirror` durably to `place`, a normalized path that is missing or empty. `client` acts as root, and `znodes` is an
 /// administrator's session. Returns the size of the mirror, and the number of omissions.
 pub fn run<'a>(
+    sessions: (&'a Client, &'a Znodes),
+    paths: [&'a Path; 2],
+    is_dry: bool,
+    report: &'a mut dyn FnMut(Event),
+) -> LocalBoxFuture<'a, Result<(Work, u64)>> {
+    run_with_options(sessions, paths, Options { is_dry, ..Options::default() }, report)
+}
+
+/// As [`run`], with further settings.
+pub fn run_with_options<'a>(
     (client, znodes): (&'a Client, &'a Znodes),
     [mirror, place]: [&'a Path; 2],
-    is_dry: bool,
+    Options { is_dry, may_be_unmarked }: Options,
     report: &'a mut dyn FnMut(Event),
 ) -> LocalBoxFuture<'a, Result<(Work, u64)>> {
     Box::pin(async move {
         let (mut tree, mut reporter) = (Tree::open(mirror)?, Reporter { report, omissions: 0 });
-        let mark =
-            identify(&tree, &mut reporter).with_context(|| format!("cannot use {}", escape_path(mirror)))?;
+        let (origin, mark) = origin::identify(&tree, may_be_unmarked, &mut reporter)
+            .with_context(|| format!("cannot use {}", escape_path(mirror)))?;
         let is_begun = is_begun(client, place, &mark).await?;
         let pools = znodes
             .session()
@@ -87,7 +111,7 @@ pub fn run<'a>(
             .context("no metadata leader answers")?
             .pools;
         let abilities = Abilities::new(place, &pools, export_of(znodes).await?);
-        let survey = Survey::of(&mut tree, &abilities, &mut reporter, is_dry).await?;
+        let survey = Survey::of(&mut tree, origin, &abilities, &mut reporter, is_dry).await?;
         if !is_begun {
             survey.check_space(&pools)?;
         }
@@ -99,35 +123,13 @@ pub fn run<'a>(
                     .await
                     .context("cannot mark the new directory")?;
             }
-            let copied = Copier::new((client, znodes), &abilities, survey.work, &mut reporter)
+            let copied = Copier::new((client, znodes), &abilities, origin, survey.work, &mut reporter)
                 .run(&mut tree, top)
                 .await;
             copied.context("the import is incomplete; repeat the command once this is solved")?;
         }
         Ok((survey.work, reporter.omissions))
     })
-}
-
-/// Keeps receivers out, and returns the value of the mark.
-fn identify(tree: &Tree, reporter: &mut Reporter<'_>) -> Result<String> {
-    let is_busy =
-        flock(&tree.top.0, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK);
-    ensure!(!is_busy, "another process is receiving into it, or importing it");
-    let (holding, top) = (state::read(&tree.top)?, TreePath::default());
-    let snapshot = holding.snapshots().pop().context("it is empty: is its disk mounted?")?;
-    match holding {
-        Holding::Snapshot(_) => {}
-        Holding::Incomplete(..) if crate::receive::can_complete(&tree.top) => {
-            bail!("its last run was interrupted: 'zabfs snapshot receive --finish' completes it")
-        }
-        _ => reporter
-            .omit(&top, "the mirror's last run has failed, so some of its files are old, partial or missing"),
-    }
-    if state::read_fidelity(&tree.top)?.has_losses {
-        reporter
-            .omit(&top, "the mirror could not store some owners, devices, ACLs or other extended attributes");
-    }
-    Ok(format!("{} {}", snapshot.cluster, snapshot.id))
 }
 
 /// Fails if the place has other files.
@@ -166,17 +168,19 @@ struct Survey {
 impl Survey {
     async fn of(
         tree: &mut Tree,
+        origin: Origin,
         abilities: &Abilities,
         reporter: &mut Reporter<'_>,
         is_dry: bool,
     ) -> Result<Self> {
-        let (mut survey, has_properties) = (Self::default(), state::read_fidelity(&tree.top)?.has_properties);
+        let has_properties = origin == Origin::Restored || state::read_fidelity(&tree.top)?.has_properties;
+        let mut survey = Self::default();
         let (mut pending, mut linked, mut named) =
             (vec![TreePath::default()], BTreeSet::new(), BTreeSet::new());
         while let Some(path) = pending.pop() {
             // The session runs on this thread.
             tokio::task::yield_now().await;
-            let read = Entry::read(tree, &path).and_then(|entry| {
+            let read = Entry::read(tree, origin, &path).and_then(|entry| {
                 (entry.size() > 0).then(|| entry.handle.open(OFlags::RDONLY)).transpose()?;
                 Ok((entry.children()?, entry))
             });
@@ -193,6 +197,16 @@ impl Survey {
                     &path,
                     "its properties were too large for the mirror, or are damaged or of a newer release",
                 );
+            }
+            for gap in entry.gaps(children.len()) {
+                reporter.omit(&path, gap);
+            }
+            if entry.lacks_manifest() {
+                // Without extended attributes that holds for every directory, so only the first one is named.
+                let cause = "its extended attributes, quota and other properties were not restored; other directories may lack theirs too";
+                if path.0.is_empty() || named.insert(cause.to_owned()) {
+                    reporter.omit(&path, cause);
+                }
             }
             for cause in abilities.filter(&path, &mut entry.properties) {
                 if named.insert(cause.clone()) {

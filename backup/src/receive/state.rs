@@ -144,6 +144,11 @@ fn is_empty(top: &Handle) -> Result<bool> {
     Ok(top.names()?.iter().all(|name| name == LOST_AND_FOUND || RESERVED.contains(&&name[..])))
 }
 
+/// Whether a directory without a mark is a target all the same.
+pub(crate) fn is_begun_or_empty(top: &Handle) -> Result<bool> {
+    Ok(top.find(INCOMPLETE)?.is_some() || is_empty(top)?)
+}
+
 pub(crate) fn read(top: &Handle) -> Result<Holding> {
     if let Some(journal) =
         top.find(INCOMPLETE)?.map(|staging| read_file(&staging, JOURNAL)).transpose()?.flatten()

@@ -8,7 +8,7 @@ use crate::client_arguments::ClientArguments;
 use crate::progress::Progress;
 use crate::tree_command::path;
 use anyhow::{Result, ensure};
-use backup::import::Event;
+use backup::import::{Event, Options};
 use clap::Args;
 use fs_client::status_text::bytes;
 use protocol::coordination::watch::is_within;
@@ -17,7 +17,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct Import {
-    /// A local directory that 'mirror' or 'receive' has written
+    /// A local directory that 'mirror' or 'receive' has written, or that was restored from the backup of a job ('run')
     mirror: PathBuf,
     /// A missing or empty directory: on a mount, or from the root of the file system
     #[arg(value_name = "DIR")]
@@ -25,6 +25,9 @@ pub(crate) struct Import {
     /// Only check, and name what cannot be brought back
     #[arg(long)]
     dry_run: bool,
+    /// Take a directory that is not the top of a restored backup, such as a part of one
+    #[arg(long)]
+    unmarked: bool,
 }
 
 impl Import {
@@ -50,10 +53,12 @@ impl Import {
             }
             _ => {}
         };
-        let imported = backup::import::run(
+        let mut options = Options::default();
+        (options.is_dry, options.may_be_unmarked) = (self.dry_run, self.unmarked);
+        let imported = backup::import::run_with_options(
             (&client, &catalog.znodes),
             [&self.mirror, as_path(&place)],
-            self.dry_run,
+            options,
             &mut report,
         )
         .await;
