@@ -9,14 +9,23 @@ use crate::fuse::{Entry, Opened, Operation, Reply, RequestHeader};
 use crate::snapshot::JobSnapshot;
 use protocol::{Attr, EntryName, Errno, InodeId};
 use std::rc::Rc;
+use std::time::Duration;
+
+/// How long the kernel keeps the names and attributes of a job's snapshot. The job finds out by itself if that is deleted.
+const JOB_VALID: Duration = Duration::from_secs(3600);
 
 impl ZabFs {
     /// An entry of a directory that is live, a `.snap`, or in a snapshot.
     pub(super) fn snapshot_entry(&self, directory: InodeId, attr: Attr) -> Entry {
         let is_frozen = self.engine.snapshots().is_frozen(directory) && !self.names.lending.is_off();
-        let entry_valid = if is_frozen { self.meta.until_horizon() } else { UNCACHED };
+        let attr_valid = self.snapshot_attr_valid();
+        let entry_valid = if is_frozen { self.meta.until_horizon().max(attr_valid) } else { UNCACHED };
         let node = if self.state.snapshot_root.get() == Some(attr.inode) { ROOT_NODE } else { attr.inode.0 };
-        Entry { node, generation: 0, attr: self.shown_attr(attr), entry_valid, attr_valid: UNCACHED }
+        Entry { node, generation: 0, attr: self.shown_attr(attr), entry_valid, attr_valid }
+    }
+
+    fn snapshot_attr_valid(&self) -> Duration {
+        if self.engine.snapshots().is_job() { JOB_VALID } else { UNCACHED }
     }
 
     /// Makes a directory at `path` in the root's `.snap` the root of this mount.
@@ -102,12 +111,14 @@ impl ZabFs {
                     self.entry(attr, None)
                 }))
             }
-            Operation::GetAttr { .. } => {
-                snapshots.attr(inode).await.map(|attr| Reply::Attributes(self.shown_attr(attr), UNCACHED))
-            }
-            Operation::Statx { .. } => {
-                snapshots.attr(inode).await.map(|attr| Reply::Statx(self.shown_attr(attr), UNCACHED))
-            }
+            Operation::GetAttr { .. } => snapshots
+                .attr(inode)
+                .await
+                .map(|attr| Reply::Attributes(self.shown_attr(attr), self.snapshot_attr_valid())),
+            Operation::Statx { .. } => snapshots
+                .attr(inode)
+                .await
+                .map(|attr| Reply::Statx(self.shown_attr(attr), self.snapshot_attr_valid())),
             Operation::ReadLink => Ok(Reply::Data(namespace.read_link(inode).await?.into())),
             Operation::Open { flags, .. }
                 if flags as i32 & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY =>

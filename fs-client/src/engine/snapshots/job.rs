@@ -1,17 +1,19 @@
-//! The extended attributes of a [`JobSnapshot`]. An inode that has none of its own and no properties costs one request.
+//! The extended attributes of a [`JobSnapshot`]. Most inodes have none, which one request finds out for a page of entries.
 
 use crate::meta::MetaFailure;
 use crate::snapshot::portable::{LOST, MANIFEST_XATTR, Manifest, RESERVED, escape};
 use crate::snapshot::{JobSnapshot, SnapshotReader, UNEXPECTED};
 use protocol::meta::{MetaReply, ReadOp, XATTR_VALUE_MAX};
-use protocol::snapshot::{PROPERTIES_XATTR, Property, Reply, Request};
+use protocol::snapshot::{DESCRIBED_MAX, Described, PROPERTIES_XATTR, Property, Reply, Request};
 use protocol::{Errno, FileKind, InodeId};
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 /// Listings that are kept of the inodes read last. Each has the names, and at most 64 KiB of properties.
 const LISTINGS_MAX: usize = 64;
+/// Most inodes that are remembered to have an empty listing. In a larger directory, each file costs a request.
+const PLAIN_MAX: usize = 1 << 20;
 
 enum Value {
     /// The inode's own attribute, which has this name in the snapshot.
@@ -25,11 +27,36 @@ pub(crate) struct JobXattrs {
     pub(super) snapshot: JobSnapshot,
     reader: SnapshotReader,
     listings: RefCell<VecDeque<(InodeId, Rc<Listing>)>>,
+    plain: RefCell<BTreeSet<InodeId>>,
 }
 
 impl JobXattrs {
     pub(super) fn new(snapshot: JobSnapshot, reader: SnapshotReader) -> Self {
-        Self { snapshot, reader, listings: RefCell::default() }
+        Self { snapshot, reader, listings: RefCell::default(), plain: RefCell::default() }
+    }
+
+    /// Finds out which of a directory's entries have an empty listing.
+    pub(super) async fn prefetch(&self, inodes: &[InodeId]) -> Result<(), MetaFailure> {
+        for some in inodes.chunks(DESCRIBED_MAX) {
+            let (described, mut plain) = (self.describe(some).await?, self.plain.borrow_mut());
+            if plain.len() + some.len() > PLAIN_MAX {
+                plain.clear();
+            }
+            let is_plain = |one: &Described| !one.has_xattrs && one.attr.kind != FileKind::Directory;
+            plain.extend(described.into_iter().flatten().filter(is_plain).map(|one| one.attr.inode));
+        }
+        Ok(())
+    }
+
+    async fn describe(&self, inodes: &[InodeId]) -> Result<Vec<Option<Described>>, MetaFailure> {
+        match self
+            .reader
+            .ask(Request::Describe { snapshot: self.snapshot.id, inodes: inodes.to_vec() })
+            .await?
+        {
+            Reply::Described(all) => Ok(all),
+            _ => Err(UNEXPECTED),
+        }
     }
 
     pub(crate) async fn names(&self, inode: InodeId) -> Result<Vec<Vec<u8>>, Errno> {
@@ -54,6 +81,9 @@ impl JobXattrs {
     }
 
     async fn listing(&self, inode: InodeId) -> Result<Rc<Listing>, MetaFailure> {
+        if self.plain.borrow().contains(&inode) {
+            return Ok(Rc::default());
+        }
         if let Some((_, listing)) = self.listings.borrow().iter().find(|(known, _)| *known == inode) {
             return Ok(listing.clone());
         }
@@ -66,12 +96,7 @@ impl JobXattrs {
 
     async fn fetch(&self, inode: InodeId) -> Result<Listing, MetaFailure> {
         let JobSnapshot { cluster, id: snapshot, directory, .. } = self.snapshot;
-        let Reply::Described(mut all) =
-            self.reader.ask(Request::Describe { snapshot, inodes: vec![inode] }).await?
-        else {
-            return Err(UNEXPECTED);
-        };
-        let described = all.pop().flatten().ok_or(Errno::ESTALE)?;
+        let described = self.describe(&[inode]).await?.pop().flatten().ok_or(Errno::ESTALE)?;
         let mut listing = if described.has_xattrs { self.contents(inode).await? } else { Vec::new() };
         // Linux allows no `user.` attribute on other kinds.
         let entries = match described.attr.kind {

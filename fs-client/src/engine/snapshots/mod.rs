@@ -98,6 +98,11 @@ impl Snapshots {
         Ok(self.attr(self.alias(Some((job.id, job.directory)), job.directory)).await?.inode)
     }
 
+    /// Whether the mount shows the snapshot of a job.
+    pub(crate) fn is_job(&self) -> bool {
+        self.job.get().is_some()
+    }
+
     /// The extended attributes of a job's snapshot, and the number by which they know this alias.
     pub(crate) fn job_xattrs(&self, alias: InodeId) -> Option<(&JobXattrs, InodeId)> {
         self.job.get().filter(|_| is_alias(alias)).map(|job| (job, self.original(alias)))
@@ -202,6 +207,9 @@ impl Snapshots {
             if let Some(next) = page.next.filter(|_| page.items.is_empty()) {
                 after = next;
                 continue;
+            }
+            if let Some(job) = self.job.get() {
+                job.prefetch(&Vec::from_iter(page.items.iter().map(|entry| entry.attr.inode))).await?;
             }
             let listed = page.items.into_iter().map(|entry| {
                 let attr = self.shown(within.unwrap_or((entry.cookie, directory)), entry.attr);
