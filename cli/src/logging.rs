@@ -3,6 +3,7 @@
 use clap::{Args, ValueEnum};
 use protocol::text::{escape, escape_message};
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::LevelFilter;
@@ -28,6 +29,13 @@ const TARGETS: [&str; 15] = [
     "zabfs",
     "zookeeper_client",
 ];
+
+static ONLY_WARNINGS: AtomicBool = AtomicBool::new(false);
+
+/// From now on, only warnings and errors are logged, unless `--log` has chosen a filter.
+pub(crate) fn only_warnings_by_default() {
+    ONLY_WARNINGS.store(true, Ordering::Relaxed);
+}
 
 /// How to log.
 #[derive(Debug, Args)]
@@ -65,9 +73,10 @@ impl Options {
             }
         }
         // A mount that succeeds prints nothing, unless it is asked to.
-        let is_quiet = self.log == DEFAULT_FILTER && crate::daemon::is_child();
+        let is_default = self.log == DEFAULT_FILTER;
         let is_shown = move |event: &tracing::Metadata<'_>| {
-            !is_quiet || *event.level() <= tracing::Level::WARN || !crate::daemon::is_starting()
+            let is_quiet = || crate::daemon::is_starting() || ONLY_WARNINGS.load(Ordering::Relaxed);
+            !is_default || *event.level() <= tracing::Level::WARN || !is_quiet()
         };
         let builder = tracing_subscriber::fmt()
             .with_env_filter(filter)

@@ -35,6 +35,8 @@ const MOUNTS: &str = "/run/zabfs/jobs";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// For each step after the command has ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
+/// For deleting the snapshot after a signal.
+const INTERRUPTED_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_LEADER: &str = "no metadata leader answers";
 
 #[derive(Debug, Args)]
@@ -96,6 +98,8 @@ struct Run<'a> {
 
 impl Job {
     pub(super) fn run(&self, arguments: &ClientArguments) -> Result<ExitCode> {
+        // cron mails whatever a job prints.
+        crate::logging::only_warnings_by_default();
         with_session(arguments.resolve(&["admin", "client"])?, async |znodes, endpoint| {
             let (catalog, snapshot_name) =
                 (Catalog::new(znodes, endpoint), self.name.snapshot_prefix() + &now());
@@ -110,7 +114,8 @@ impl Run<'_> {
         let mut interruption = Interruption { signals: Termination::catch(), has_come: false };
         let (_lock, mountpoint) = interruption.or(self.prepare()).await?;
         let status = self.execute(&mountpoint.path, &mut interruption).await;
-        let delete = within_timeout(self.delete(|name| name == self.snapshot_name.as_bytes()));
+        let limit = if interruption.has_come { INTERRUPTED_TIMEOUT } else { FINISH_TIMEOUT };
+        let delete = within(limit, self.delete(|name| name == self.snapshot_name.as_bytes()));
         if let Err(error) = interruption.or_again(delete).await {
             eprintln!(
                 "zabfs: warning: snapshot {} may stay until the next run: {error:#}",
@@ -141,7 +146,7 @@ impl Run<'_> {
 
     async fn lock(&self) -> Result<NamedLock> {
         let (name, mut options) = (&self.job.name, LockOptions::default());
-        options.command = "zabfs snapshot run".into();
+        options.command = "snapshot-run".into();
         let taking =
             NamedLock::take(&self.catalog.meta, EntryName::new(format!("zabfs-job-{name}"))?, &options);
         let taken = timeout(LOCK_TIMEOUT, taking).await.ok();
@@ -158,7 +163,7 @@ impl Run<'_> {
         let shown = JobSnapshot::new(catalog.cluster, &snapshot);
         let mut mount = Mount::start(client, shown.clone(), format!("job:{name}"), mountpoint)?;
         let status = self.supervise(&mut mount, mountpoint, interruption).await;
-        let ended = within_timeout(mount.end()).await.context("the snapshot's mount has failed");
+        let ended = within(FINISH_TIMEOUT, mount.end()).await.context("the snapshot's mount has failed");
         interruption.catch_up();
         let Some(status) = status? else {
             return ended.and(Err(anyhow!("the snapshot's mount was removed before the command started")));
@@ -172,7 +177,7 @@ impl Run<'_> {
                 anyhow::bail!("it could not read all of {}: {failure}", escape(&snapshot.path));
             }
             ended?;
-            within_timeout(self.record_success(&snapshot)).await
+            within(FINISH_TIMEOUT, self.record_success(&snapshot)).await
         };
         interruption.or(record).await.context("the command has exited with 0, but no success is recorded")?;
         Ok(0)
@@ -234,6 +239,6 @@ impl Run<'_> {
     }
 }
 
-async fn within_timeout(work: impl Future<Output = Result<()>>) -> Result<()> {
-    timeout(FINISH_TIMEOUT, work).await.ok().context(NO_LEADER)?
+async fn within(limit: Duration, work: impl Future<Output = Result<()>>) -> Result<()> {
+    timeout(limit, work).await.ok().context(NO_LEADER)?
 }

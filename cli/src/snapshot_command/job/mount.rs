@@ -43,6 +43,7 @@ impl Mountpoint {
         let prepare = || {
             clear(path)?;
             let is_temporary = is_temporary || !path.exists();
+            ensure!(path.is_dir() || !path.exists(), "it is not a directory");
             std::fs::create_dir_all(path)?;
             ensure!(path.read_dir()?.next().is_none(), "it is not empty");
             Ok(Self { path: path.canonicalize()?, is_temporary })
