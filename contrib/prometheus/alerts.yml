@@ -150,7 +150,7 @@ groups:
         expr: max by (job) (zabfs_cluster_mirrors_late) > 0
         labels: {severity: warning}
         annotations:
-          summary: A mirror has not succeeded in time.
+          summary: A mirror or backup job has not succeeded in time.
           description: >-
             'zabfs snapshot mirrors' names it. Run it by hand to see the cause.
 

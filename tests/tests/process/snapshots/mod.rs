@@ -4,6 +4,7 @@ mod accidents;
 mod commands;
 mod crashes;
 mod interruptions;
+mod jobs;
 mod mirrors;
 mod restores;
 
@@ -35,6 +36,8 @@ pub(crate) const TESTS: &[Row] = &[
     ("snapshots::restores_and_imports_bring_back_all_state", (120, 120), restores::state),
     ("snapshots::a_paused_writer_loses_nothing_and_changes_no_snapshot", (120, 120), restores::paused),
     ("snapshots::a_snapshot_is_mounted_with_its_inode_numbers", (60, 60), restores::mounted),
+    ("snapshots::restic_brings_a_lost_site_back_from_a_bucket", (120, 120), jobs::manual),
+    ("snapshots::a_job_records_no_false_success_and_leaves_nothing", (120, 120), jobs::accidents),
     ("snapshots::a_restore_is_exact_after_an_interruption_at_any_step", (240, 1800), interruptions::run),
 ];
 
