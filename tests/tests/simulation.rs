@@ -319,6 +319,13 @@ fn a_view_takes_a_new_mode_beside_an_untaken_size() {
     assert_exercised(&report.counts, |name| name == "AccessFollowsModes");
 }
 
+/// A directory's lock holds up both the expiry of a lost name and the retry of an `open` that met a twin, for 11 s.
+#[test]
+fn a_retry_that_waited_in_the_kernel_opens_its_twin() {
+    let report = Kind { simulated_ms: CONTENTS.simulated_ms, ..PLAIN }.live(500_010);
+    assert_exercised(&report.counts, |name| name == "RenamesCarryNoStaleName");
+}
+
 #[test]
 fn accidents_show_no_foreign_bytes_and_their_cures_work() {
     let (total, _) = Kind { run: sim::run_with_accidents, flag: " --accidents", ..CONTENTS }.total(0..6);
