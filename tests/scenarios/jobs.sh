@@ -88,6 +88,7 @@ lost_site() {
     zabfs quota remove /home; zabfs snapshot import new/restored/$top/home /home --unmarked
     diff -r new/home new/projects/home; is "$(lsattr new/home/sealed | cut -d ' ' -f 1 | tr -d -)" i
 
+    truncate -s 1 restored/$top/report.txt; fails 'bytes in files' zabfs snapshot import restored/$top /again --dry-run
     rm restored/$top/home/fast; setfattr -x user.zabfs.properties restored/$top/buckets/photos/cat
     fails 'home: it has 1 of its 2 entries' zabfs snapshot import restored/$top /again --dry-run
     fails 'cat: it has 0 of its 1 extended' zabfs snapshot import restored/$top /again --dry-run
@@ -137,4 +138,10 @@ is_late() { [[ $(zabfs status) == *'job:j is late'* ]]; }
 lateness() {
     exits 1 job --late-after 1s -- false; eventually is_late
     zabfs snapshot mirrors --forget job:j; zabfs snapshot run /e --name j -- true
+}
+
+dropped_links() {
+    ln -s f a/e/one; ln -P a/e/one a/e/two; ln -s f a/e/marked; setfattr -h -n trusted.k -v v a/e/marked; ln -s f a/e/plain
+    zabfs snapshot run /e --name j -- sh -c 'cp -a --no-preserve=links "$ZABFS_SNAPSHOT" copy'
+    fails '1 of its 3 symbolic links' zabfs snapshot import copy /back --dry-run
 }

@@ -4,7 +4,7 @@ use super::origin::{self, Origin};
 use crate::local::{Handle, LOST_AND_FOUND, MARK_XATTR, RESERVED, Tree, is_local_xattr};
 use crate::step::{Attributes, Node, TreePath};
 use anyhow::Result;
-use fs_client::snapshot::portable::MANIFEST_XATTR;
+use fs_client::snapshot::portable::{MANIFEST_XATTR, Manifest};
 use protocol::snapshot::Property;
 use protocol::znode::Lifetime;
 use protocol::{EntryName, Timestamp};
@@ -75,10 +75,30 @@ impl Entry {
         })
     }
 
-    /// What a backup program has dropped of this inode, which has so many entries.
-    pub(super) fn gaps(&self, entries: usize) -> Vec<String> {
+    /// What a backup program has dropped of this inode, which has these entries.
+    pub(super) fn gaps(&self, tree: &mut Tree, entries: &[TreePath]) -> Vec<String> {
         let Some((manifest, xattrs)) = &self.manifest else { return Vec::new() };
-        origin::gaps(manifest, *xattrs as u64, entries as u64)
+        let mut found = Manifest {
+            xattrs: *xattrs as u64,
+            entries: entries.len() as u64,
+            unusual: 0,
+            bytes: 0,
+            origin: None,
+        };
+        // An entry that cannot be read is named by itself.
+        for path in entries {
+            let Ok(stat) = tree.get(path).and_then(|handle| Ok(handle.stat()?)) else { continue };
+            match FileType::from_raw_mode(stat.st_mode) {
+                FileType::RegularFile => found.bytes = found.bytes.wrapping_add(stat.st_size as u64),
+                FileType::Directory => {}
+                _ => {
+                    let has_xattrs = Self::read(tree, self.origin, path)
+                        .is_ok_and(|entry| !entry.attributes.xattrs.is_empty());
+                    found.unusual += u64::from(has_xattrs || stat.st_nlink > 1);
+                }
+            }
+        }
+        origin::gaps(manifest, &found)
     }
 
     /// Whether it is a directory of a restored tree that has not been given its attributes.

@@ -198,7 +198,7 @@ impl Survey {
                     "its properties were too large for the mirror, or are damaged or of a newer release",
                 );
             }
-            for gap in entry.gaps(children.len()) {
+            for gap in entry.gaps(tree, &children) {
                 reporter.omit(&path, gap);
             }
             if entry.lacks_manifest() {

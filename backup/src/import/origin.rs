@@ -62,22 +62,28 @@ fn identify_mirror(tree: &Tree, reporter: &mut Reporter<'_>) -> Result<String> {
     Ok(format!("{} {}", snapshot.cluster, snapshot.id))
 }
 
-/// What a restored inode lacks, by its manifest and the numbers of its extended attributes and entries.
-pub(super) fn gaps(manifest: &[u8], xattrs: u64, entries: u64) -> Vec<String> {
+/// What a restored inode lacks, by its manifest and the same counts of what is `found`.
+pub(super) fn gaps(manifest: &[u8], found: &Manifest) -> Vec<String> {
     let Some(wanted) = Manifest::decode(manifest) else {
         return vec!["its manifest is damaged, or of a newer release".into()];
     };
     let counts = [
         (
-            xattrs,
+            found.xattrs,
             wanted.xattrs,
             "extended attributes and properties; restore as root, to XFS or a zabfs mount",
         ),
         (
-            entries,
+            found.entries,
             wanted.entries,
             "entries; the others were sockets, or were left out of the backup or the restore",
         ),
+        (
+            found.unusual,
+            wanted.unusual,
+            "symbolic links and special files that had extended attributes or several names; the backup program has dropped those",
+        ),
+        (found.bytes, wanted.bytes, "bytes in files; has the restore finished without an error?"),
     ];
     let lacking = counts.into_iter().filter(|(found, wanted, _)| found < wanted);
     lacking.map(|(found, wanted, what)| format!("it has {found} of its {wanted} {what}")).collect()
@@ -89,9 +95,19 @@ mod tests {
 
     #[test]
     fn each_count_that_falls_short_is_a_gap() {
-        assert!(gaps(b"1 2 5", 2, 5).is_empty() && gaps(b"1 2 5", 3, 6).is_empty());
-        assert!(matches!(&gaps(b"1 2 5", 1, 5)[..], [gap] if gap.contains("1 of its 2 extended")));
-        assert!(matches!(&gaps(b"1 2 5 top", 2, 0)[..], [gap] if gap.contains("0 of its 5 entries")));
-        assert!(matches!(&gaps(b"2 0 0", 0, 0)[..], [gap] if gap.contains("newer release")));
+        let found = Manifest { xattrs: 2, entries: 5, unusual: 1, bytes: 90, origin: None };
+        assert!(gaps(b"1 2 5 1 90", &found).is_empty() && gaps(b"1 1 4 0 80", &found).is_empty());
+        for (manifest, words) in [
+            ("1 3 5 1 90", "2 of its 3 extended"),
+            ("1 2 6 1 90 top", "5 of its 6 entries"),
+            ("1 2 5 3 90", "1 of its 3 symbolic"),
+            ("1 2 5 1 99", "90 of its 99 bytes"),
+            ("2 0 0 0 0", "newer release"),
+        ] {
+            assert!(
+                matches!(&gaps(manifest.as_bytes(), &found)[..], [gap] if gap.contains(words)),
+                "{manifest}"
+            );
+        }
     }
 }

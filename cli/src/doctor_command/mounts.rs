@@ -44,8 +44,10 @@ fn judge(mount: &MountInfo, status: &str, has_helper: bool) -> Vec<Finding> {
         };
         findings.push(Finding::error(CHECK, format!("{shown}: {stop}"), cure));
     }
-    // The driver syncs a volume before it unmounts it.
-    if is_volume {
+    // The driver syncs a volume before it unmounts it, and a backup job only reads.
+    if is_volume
+        || mount.source.to_str().is_some_and(|source| source.starts_with("job:") && !source.contains('/'))
+    {
         return findings;
     }
     if !status.contains("sync and syncfs wait") {

@@ -40,22 +40,27 @@ pub struct Manifest {
     pub xattrs: u64,
     /// The number of a directory's entries.
     pub entries: u64,
+    /// How many of them are symbolic links or special files, and have extended attributes or several names.
+    pub unusual: u64,
+    /// The sizes of the regular files among them, summed modulo 2⁶⁴.
+    pub bytes: u64,
     /// At the top of the tree: the ids of the cluster and the snapshot.
     pub origin: Option<String>,
 }
 
 impl Manifest {
-    /// `1 XATTRS ENTRIES [ORIGIN]`, where 1 is the format.
+    /// `1 XATTRS ENTRIES UNUSUAL BYTES [ORIGIN]`, where 1 is the format.
     pub fn encode(&self) -> Vec<u8> {
         let origin = self.origin.as_ref().map(|origin| format!(" {origin}")).unwrap_or_default();
-        format!("1 {} {}{origin}", self.xattrs, self.entries).into_bytes()
+        format!("1 {} {} {} {}{origin}", self.xattrs, self.entries, self.unusual, self.bytes).into_bytes()
     }
 
     /// `None` if the value is damaged, or of a newer release.
     pub fn decode(value: &[u8]) -> Option<Self> {
-        let mut words = str::from_utf8(value).ok()?.strip_prefix("1 ")?.splitn(3, ' ');
-        let (xattrs, entries) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        Some(Self { xattrs, entries, origin: words.next().map(str::to_owned) })
+        let mut words = str::from_utf8(value).ok()?.strip_prefix("1 ")?.splitn(5, ' ');
+        let mut count = || words.next()?.parse().ok();
+        let (xattrs, entries, unusual, bytes) = (count()?, count()?, count()?, count()?);
+        Some(Self { xattrs, entries, unusual, bytes, origin: words.next().map(str::to_owned) })
     }
 }
 
@@ -77,14 +82,15 @@ mod tests {
 
     #[test]
     fn a_manifest_has_a_fixed_form() {
-        let top = Manifest { xattrs: 2, entries: 30, origin: Some("c0ffee 7".into()) };
+        let top =
+            Manifest { xattrs: 2, entries: 30, unusual: 4, bytes: 500, origin: Some("c0ffee 7".into()) };
         for (manifest, text) in
-            [(top.clone(), "1 2 30 c0ffee 7"), (Manifest { origin: None, ..top }, "1 2 30")]
+            [(top.clone(), "1 2 30 4 500 c0ffee 7"), (Manifest { origin: None, ..top }, "1 2 30 4 500")]
         {
             assert_eq!(manifest.encode(), text.as_bytes());
             assert_eq!(Manifest::decode(text.as_bytes()), Some(manifest));
         }
-        for wrong in ["", "1 2", "2 2 30", "1 -2 30", "1 2 x"] {
+        for wrong in ["", "1 2 30 4", "2 2 30 4 5", "1 -2 30 4 5", "1 2 x 4 5"] {
             assert_eq!(Manifest::decode(wrong.as_bytes()), None, "{wrong}");
         }
     }

@@ -99,15 +99,35 @@ impl JobXattrs {
         let described = self.describe(&[inode]).await?.pop().flatten().ok_or(Errno::ESTALE)?;
         let mut listing = if described.has_xattrs { self.contents(inode).await? } else { Vec::new() };
         // Linux allows no `user.` attribute on other kinds.
-        let entries = match described.attr.kind {
-            FileKind::Directory => described.attr.size,
-            FileKind::File if !listing.is_empty() => 0,
+        let (entries, (unusual, bytes)) = match described.attr.kind {
+            FileKind::Directory => (described.attr.size, self.tally(inode).await?),
+            FileKind::File if !listing.is_empty() => (0, (0, 0)),
             _ => return Ok(listing),
         };
         let origin = (inode == directory).then(|| format!("{cluster} {snapshot}"));
-        let manifest = Manifest { xattrs: listing.len() as u64, entries, origin };
+        let manifest = Manifest { xattrs: listing.len() as u64, entries, unusual, bytes, origin };
         listing.insert(0, (MANIFEST_XATTR.to_vec(), Value::Made(manifest.encode())));
         Ok(listing)
+    }
+
+    /// [`Manifest::unusual`] and [`Manifest::bytes`], for the entries that have no manifest of their own.
+    async fn tally(&self, directory: InodeId) -> Result<(u64, u64), MetaFailure> {
+        let (mut count, mut bytes, mut next) = (0, 0_u64, Some(0));
+        while let Some(after) = next {
+            let request = Request::Entries { snapshot: self.snapshot.id, directory, after };
+            let Reply::Entries(page) = self.reader.ask(request).await? else { return Err(UNEXPECTED) };
+            let others = page
+                .items
+                .iter()
+                .filter(|entry| !matches!(entry.attr.kind, FileKind::File | FileKind::Directory));
+            for some in Vec::from_iter(others.map(|entry| entry.attr.inode)).chunks(DESCRIBED_MAX) {
+                let described = self.describe(some).await?.into_iter().flatten();
+                count += described.filter(|one| one.has_xattrs || one.attr.nlink > 1).count() as u64;
+            }
+            let files = page.items.iter().filter(|entry| entry.attr.kind == FileKind::File);
+            (bytes, next) = (files.fold(bytes, |sum, file| sum.wrapping_add(file.attr.size)), page.next);
+        }
+        Ok((count, bytes))
     }
 
     /// An inode's properties, and then its own attributes.

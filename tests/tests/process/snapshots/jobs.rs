@@ -59,5 +59,5 @@ pub(super) fn manual(scene: &Scene) -> anyhow::Result<()> {
 pub(super) fn accidents(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&small())?;
     scene.mount(&cluster, "a")?;
-    play(scene, &cluster, "refusals; failures; signals; lateness")
+    play(scene, &cluster, "refusals; failures; signals; lateness; dropped_links")
 }
