@@ -177,6 +177,9 @@ pub struct Certificate {
     pub holder: Holder,
     /// Seconds since 1970.
     pub expires: i64,
+    /// The number of its authority. Servers read it from the certificate.
+    #[serde(skip)]
+    pub issuer: u32,
 }
 
 /// What machines follow.

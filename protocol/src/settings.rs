@@ -39,6 +39,8 @@ pub const BACKUP_DIR: &str = "metadata_backup_dir";
 pub const BACKUP_INTERVAL: &str = "metadata_backup_interval";
 /// How many each keeps.
 pub const BACKUP_KEEP: &str = "metadata_backup_keep";
+/// The public keys to which backups of the metadata are encrypted.
+pub const BACKUP_RECIPIENT: &str = "metadata_backup_recipient";
 /// The first port on which the servers of a joined machine offer metrics.
 pub const METRICS_PORT: &str = "metrics_port";
 /// The port on which the metadata server of a joined machine serves ZooKeeper clients.
@@ -116,6 +118,14 @@ pub const SETTINGS: &[Setting] = &[
         description: "how many scheduled backups each machine keeps",
         since: version::FLEET,
         parse: |text| canonical_number(text, 1..=1000),
+    },
+    Setting {
+        name: BACKUP_RECIPIENT,
+        default: "off",
+        accepted: "off, or up to 4 public keys from age-keygen, separated by commas; age1pq1 keys do not mix with others",
+        description: "the public keys to which backups of the metadata are encrypted",
+        since: version::ROTATION,
+        parse: |text| one_of(&["off"], text).or_else(|| canonical_recipients(text)),
     },
     Setting {
         name: METRICS_PORT,
@@ -271,7 +281,8 @@ impl Setting {
         (self.parse)(value.trim_start_matches('\u{feff}').trim()).ok_or_else(|| SettingError::Value {
             name: self.name,
             accepted: self.accepted,
-            given: value.to_owned(),
+            // Messages are logged.
+            given: if value.contains("AGE-SECRET-KEY-") { "AGE-SECRET-KEY-…" } else { value }.to_owned(),
         })
     }
 }
@@ -357,6 +368,33 @@ fn canonical_limit(text: &str) -> Option<String> {
     }
     let bytes = limit_bytes(text).filter(|bytes| *bytes >= units::KIB && text.parse::<f64>().is_err())?;
     canonical_size(bytes)
+}
+
+/// Bech32 as age uses it, without its limit on the length.
+enum LongBech32 {}
+
+impl bech32::Checksum for LongBech32 {
+    type MidstateRepr = u32;
+    type CorrectionField = <bech32::Bech32 as bech32::Checksum>::CorrectionField;
+    const ROOT_GENERATOR: Self::CorrectionField = bech32::Bech32::ROOT_GENERATOR;
+    const ROOT_EXPONENTS: std::ops::RangeInclusive<usize> = bech32::Bech32::ROOT_EXPONENTS;
+    const CODE_LENGTH: usize = 4096;
+    const CHECKSUM_LENGTH: usize = bech32::Bech32::CHECKSUM_LENGTH;
+    const GENERATOR_SH: [u32; 5] = bech32::Bech32::GENERATOR_SH;
+    const TARGET_RESIDUE: u32 = bech32::Bech32::TARGET_RESIDUE;
+}
+
+/// The checksum of each key is verified: a backup for a mistyped key could never be read.
+fn canonical_recipients(text: &str) -> Option<String> {
+    let keys = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|key| !key.is_empty());
+    let keys = Vec::from_iter(keys.map(str::to_lowercase));
+    let are_all = |prefix: &str, bytes: usize| {
+        keys.iter().all(|key| {
+            let checked = bech32::primitives::decode::CheckedHrpstring::new::<LongBech32>(key);
+            checked.is_ok_and(|key| key.hrp().as_str() == prefix && key.byte_iter().count() == bytes)
+        })
+    };
+    ((1..=4).contains(&keys.len()) && (are_all("age", 32) || are_all("age1pq", 1216))).then(|| keys.join(","))
 }
 
 /// It takes the values of `jute.maxbuffer`, whose default is 0xfffff.

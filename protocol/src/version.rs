@@ -104,6 +104,9 @@ pub const SPLIT_ROWS: u16 = 26;
 pub const TRASH_PATHS: u16 = 26;
 /// From this version on a connection carries the [codes](crate::diagnosis) of warnings.
 pub const CODES: u16 = 26;
+/// From this version on a connection carries [rotations](crate::access::rotation) and the authorities that each side trusts. A
+/// cluster may store two authorities, and has the setting [`BACKUP_RECIPIENT`](crate::settings::BACKUP_RECIPIENT).
+pub const ROTATION: u16 = 26;
 
 /// Longest name of a release that is kept of a peer, in bytes.
 const RELEASE_BYTES_MAX: usize = 64;

@@ -6,3 +6,4 @@ mod common;
 mod metrics;
 mod posix;
 mod refusals;
+mod rotation;

@@ -6,6 +6,7 @@
 
 #[doc(hidden)]
 pub mod rights;
+pub mod rotation;
 mod scope;
 mod token;
 
@@ -61,6 +62,19 @@ pub enum Request {
     Refusals,
     /// Each of these names who may send it → [`Reply::Fleet`]
     Fleet(crate::fleet::Request),
+    /// Likewise → [`Reply::Rotation`]
+    Rotation(rotation::Request),
+}
+
+impl Request {
+    /// The protocol version that a connection needs for it.
+    pub fn since(&self) -> u16 {
+        match self {
+            Self::Fleet(request) => request.since(),
+            Self::Rotation(_) => crate::version::ROTATION,
+            _ => 0,
+        }
+    }
 }
 
 /// The result of a [`Request`].
@@ -83,6 +97,8 @@ pub enum Reply {
     Refusals(AccessRefusals),
     /// The answer to [`Request::Fleet`].
     Fleet(crate::fleet::Reply),
+    /// The answer to [`Request::Rotation`].
+    Rotation(rotation::Reply),
 }
 
 /// The certificates that servers refuse.
@@ -127,6 +143,19 @@ pub struct AuthorityPem {
     pub certificate: String,
     /// As in `ca.key`.
     pub key: String,
+}
+
+impl AuthorityPem {
+    /// A value with these fields.
+    pub fn new(certificate: &str, key: &str) -> Self {
+        Self { certificate: certificate.to_owned(), key: key.to_owned() }
+    }
+
+    /// A secret for tickets that only the holders of this key can know.
+    pub fn ticket_secret(&self) -> crate::ticket::TicketSecret {
+        let key = String::from_iter(self.key.split_whitespace());
+        crate::ticket::TicketSecret(sha256(format!("zabfs tickets {key}").as_bytes()))
+    }
 }
 
 impl fmt::Debug for AuthorityPem {
@@ -268,6 +297,11 @@ impl JoinRequest {
     /// The public key for a role.
     pub fn key(&self, role: Role) -> &[u8] {
         &self.keys[role as usize]
+    }
+
+    /// Whether it has a key for each role. A machine that rejoins sends them only if its authority has been replaced.
+    pub fn has_keys(&self) -> bool {
+        self.keys.iter().all(|key| !key.is_empty())
     }
 
     /// Identifies a repetition, which does not use the token up again.

@@ -8,13 +8,14 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, PublicKeyData as _, SanType, SerialNumber, SubjectPublicKeyInfo,
 };
 
-use super::certificate::{claim_of, lifetime, public_key, random_bytes};
+use super::certificate::{claim_of, expiry, generate_key, lifetime, public_key, random_bytes};
 use super::store::{
     Access, CA_FILE, CERTIFICATE_FILE, KEY_FILE, create_directory, read_text, write_atomically,
 };
 use super::terms::Terms;
+use super::trust::{Trust, authority_name};
 use super::uri::Claim;
-use super::{ClusterId, IdentityError, Limits, PeerIdentity, Role};
+use super::{ClusterId, Fingerprint, IdentityError, Limits, PeerIdentity, Role};
 use crate::access::{AuthorityPem, Holder, Scope};
 
 /// The authority's private key, beside `ca.pem`.
@@ -23,14 +24,15 @@ const CA_KEY_FILE: &str = "ca.key";
 /// Certificates count from this long before they were made, so that a machine whose clock is behind accepts them.
 pub(super) const BACKDATED: Duration = Duration::from_secs(3600);
 
-/// The authority itself lives this long; a new one means new certificates everywhere.
+/// The authority itself lives this long.
 const CA_VALIDITY: Duration = Duration::from_secs(20 * 365 * 86_400);
 
 /// The certificate authority of one cluster. Whoever holds its directory can be anyone in the cluster: keep it on
 /// one machine, offline if possible. A cluster that admits joining machines has a copy in its metadata.
 pub struct Authority {
     cluster: ClusterId,
-    certificate_pem: String,
+    /// Its own certificate is the newest.
+    trust: Trust,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -60,15 +62,42 @@ impl Authority {
     /// # Errors
     /// The system has no random source.
     pub fn generate(cluster: ClusterId) -> Result<Authority, IdentityError> {
-        let key = KeyPair::generate()?;
-        Authority::from_pem(ca_params(cluster)?.self_signed(&key)?.pem(), &key.serialize_pem())
+        let key = generate_key()?;
+        Authority::from_pem(&ca_params(cluster, 0)?.self_signed(&key)?.pem(), &key.serialize_pem())
+    }
+
+    /// Makes an authority with this number and key (PEM), which has nothing to do with the cluster's earlier ones.
+    ///
+    /// # Errors
+    /// The key does not parse.
+    pub fn replacement(cluster: ClusterId, number: u32, key: &str) -> Result<Authority, IdentityError> {
+        Authority::from_pem(&ca_params(cluster, number)?.self_signed(&KeyPair::from_pem(key)?)?.pem(), key)
+    }
+
+    /// Makes the authority that takes over from this one. Its [`trust`](Self::trust) has both.
+    ///
+    /// # Errors
+    /// The key (PEM) does not parse.
+    ///
+    /// # Panics
+    /// `number` is not higher than this one's.
+    pub fn successor(&self, number: u32, key: &str) -> Result<Authority, IdentityError> {
+        assert!(number > self.trust.newest(), "a successor has a higher number");
+        let root = Authority::replacement(self.cluster, number, key)?;
+        let cross = ca_params(self.cluster, number)?.signed_by(root.issuer.key(), &self.issuer)?;
+        Authority::from_pem(&[self.trust.newest_pem(), root.trust.newest_pem(), &cross.pem()].concat(), key)
+    }
+
+    /// The `ca.pem` that goes with its certificates.
+    pub fn trust(&self) -> &Trust {
+        &self.trust
     }
 
     /// Opens the authority in `dir`.
     pub fn open(dir: &Path) -> Result<Authority, IdentityError> {
         let certificate_pem = read_text(&dir.join(CA_FILE))?;
         let key_pem = read_text(&dir.join(CA_KEY_FILE))?;
-        Authority::from_pem(certificate_pem, &key_pem)
+        Authority::import(&AuthorityPem { certificate: certificate_pem, key: key_pem })
     }
 
     /// The cluster whose certificates this authority issues.
@@ -105,10 +134,10 @@ impl Authority {
     ) -> Result<Issued, IdentityError> {
         let terms = Terms { scope: scope.clone(), ..Terms::default() };
         let claim = Claim { cluster: self.cluster, role, id, name: name.to_owned(), limits: *limits };
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let certificate = leaf_params(&claim, &terms, validity)?.signed_by(&key, &self.issuer)?;
         Ok(Issued {
-            ca_pem: self.certificate_pem.clone(),
+            ca_pem: self.trust.pem().to_owned(),
             certificate_pem: certificate.pem(),
             key_pem: key.serialize_pem(),
         })
@@ -119,10 +148,23 @@ impl Authority {
     /// # Errors
     /// The key does not parse, or the record is not that of a valid certificate.
     pub fn certify(&self, holder: &Holder, key: &[u8]) -> Result<String, IdentityError> {
+        self.certify_as(holder, key, None)
+    }
+
+    /// As [`certify`](Self::certify). A process whose certificate has the fingerprint `first` can take the new one.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn certify_as(
+        &self,
+        holder: &Holder,
+        key: &[u8],
+        first: Option<Fingerprint>,
+    ) -> Result<String, IdentityError> {
         let role = holder.role.ok_or(IdentityError::NoIdentity)?;
         let limits = Limits { read_only: holder.read_only };
         let claim = Claim { cluster: self.cluster, role, id: holder.id, name: holder.name.clone(), limits };
-        let terms = Terms { scope: holder.scope.clone(), is_renewable: true, first: None };
+        let terms = Terms { scope: holder.scope.clone(), is_renewable: true, first };
         self.sign(&claim, &terms, key, Duration::from_secs(holder.lifetime_s))
     }
 
@@ -136,14 +178,35 @@ impl Authority {
             let why = "only certificates from 'zabfs join' are renewed; use 'zabfs cert issue'".to_owned();
             return Err(IdentityError::Malformed { what: format!("the certificate '{}'", claim.name), why });
         }
+        self.reissue(certificate, None)
+    }
+
+    /// Signs what a certificate (DER) of any authority says, for its own key or another (SubjectPublicKeyInfo, DER). One that was
+    /// issued offline keeps its end. Returns PEM.
+    ///
+    /// # Errors
+    /// It does not parse, or is of another cluster.
+    pub fn reissue(&self, certificate: &[u8], key: Option<&[u8]>) -> Result<String, IdentityError> {
+        let (claim, terms) = claim_of(certificate)?;
+        if claim.cluster != self.cluster {
+            let why = format!("it is of cluster {}", claim.cluster);
+            return Err(IdentityError::Malformed { what: format!("the certificate '{}'", claim.name), why });
+        }
         let first = Some(PeerIdentity::from_certificate(certificate)?.fingerprint);
-        let validity = Duration::from_secs(lifetime(certificate)?.try_into().unwrap_or(0));
-        self.sign(&claim, &Terms { first, ..terms }, &public_key(certificate)?, validity)
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
+        let seconds = if terms.is_renewable { lifetime(certificate)? } else { expiry(certificate)? - now };
+        let key = key.map_or_else(|| public_key(certificate), |key| Ok(key.to_vec()))?;
+        self.sign(
+            &claim,
+            &Terms { first, ..terms },
+            &key,
+            Duration::from_secs(seconds.try_into().unwrap_or(0)),
+        )
     }
 
     /// The certificate and the private key.
     pub fn export(&self) -> AuthorityPem {
-        AuthorityPem { certificate: self.certificate_pem.clone(), key: self.issuer.key().serialize_pem() }
+        AuthorityPem { certificate: self.trust.pem().to_owned(), key: self.issuer.key().serialize_pem() }
     }
 
     /// The inverse of [`export`](Self::export).
@@ -151,8 +214,8 @@ impl Authority {
     /// # Errors
     /// A part does not parse, or the key is not the certificate's.
     pub fn import(pem: &AuthorityPem) -> Result<Authority, IdentityError> {
-        let authority = Authority::from_pem(pem.certificate.clone(), &pem.key)?;
-        if public_key(&authority.der()?)? != authority.issuer.key().subject_public_key_info() {
+        let authority = Authority::from_pem(&pem.certificate, &pem.key)?;
+        if public_key(authority.trust.newest_der())? != authority.issuer.key().subject_public_key_info() {
             let why = "it does not belong to the authority's certificate".to_owned();
             return Err(IdentityError::Malformed { what: "the authority's key".to_owned(), why });
         }
@@ -171,20 +234,12 @@ impl Authority {
         create_directory(dir)?;
         // The key first: a certificate whose key is missing would look like a finished authority.
         write_atomically(&key_path, &self.export().key, Access::OwnerOnly)?;
-        write_atomically(&dir.join(CA_FILE), &self.certificate_pem, Access::Everyone)
+        write_atomically(&dir.join(CA_FILE), self.trust.pem(), Access::Everyone)
     }
 
-    /// Whether it is the authority that `identity` trusts.
+    /// Whether it is the newest authority that `identity` trusts.
     pub fn is_trusted_by(&self, identity: &super::Identity) -> bool {
-        self.der().is_ok_and(|der| super::sha256(&der) == identity.authority().0)
-    }
-
-    fn der(&self) -> Result<Vec<u8>, IdentityError> {
-        Ok(super::store::certificate_from_pem(
-            self.certificate_pem.as_bytes(),
-            "the authority's certificate",
-        )?
-        .to_vec())
+        super::sha256(self.trust.newest_der()) == identity.authority().0
     }
 
     fn sign(
@@ -198,12 +253,11 @@ impl Authority {
         Ok(leaf_params(claim, terms, validity)?.signed_by(&key, &self.issuer)?.pem())
     }
 
-    fn from_pem(certificate_pem: String, key_pem: &str) -> Result<Authority, IdentityError> {
-        let der =
-            super::store::certificate_from_pem(certificate_pem.as_bytes(), "the authority's certificate")?;
-        let cluster = PeerIdentity::from_certificate(&der)?.cluster;
-        let issuer = Issuer::from_ca_cert_pem(&certificate_pem, KeyPair::from_pem(key_pem)?)?;
-        Ok(Authority { cluster, certificate_pem, issuer })
+    fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Authority, IdentityError> {
+        let trust = Trust::from_pem(certificate_pem)?;
+        let cluster = PeerIdentity::from_certificate(trust.newest_der())?.cluster;
+        let issuer = Issuer::from_ca_cert_der(trust.newest_der(), KeyPair::from_pem(key_pem)?)?;
+        Ok(Authority { cluster, trust, issuer })
     }
 }
 
@@ -219,10 +273,11 @@ impl Issued {
     }
 }
 
-fn ca_params(cluster: ClusterId) -> Result<CertificateParams, IdentityError> {
+fn ca_params(cluster: ClusterId, number: u32) -> Result<CertificateParams, IdentityError> {
     // The authority names itself like its certificates do, so that opening it tells the cluster. It can be no
     // peer: it lacks the extended key usages that the handshake demands.
-    let claim = Claim { cluster, role: Role::Admin, id: 0, name: "ca".to_owned(), limits: Limits::NONE };
+    let claim =
+        Claim { cluster, role: Role::Admin, id: 0, name: authority_name(number), limits: Limits::NONE };
     let mut params = common_params(&claim, &Terms::default(), CA_VALIDITY)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

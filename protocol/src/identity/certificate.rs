@@ -82,6 +82,11 @@ pub fn offline_end(der: &[u8]) -> Option<i64> {
     expiry(der).ok()
 }
 
+/// A new private key. The library's default curve differs between its releases.
+pub(super) fn generate_key() -> Result<rcgen::KeyPair, IdentityError> {
+    Ok(rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+}
+
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -97,7 +102,7 @@ pub(crate) fn expiry(der: &[u8]) -> Result<i64, IdentityError> {
     Ok(parse(der)?.validity().not_after.timestamp())
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, IdentityError> {
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, IdentityError> {
     let (rest, certificate) =
         X509Certificate::from_der(der).map_err(|error| malformed(format!("it does not parse: {error}")))?;
     if rest.is_empty() { Ok(certificate) } else { Err(malformed(format!("{} bytes follow it", rest.len()))) }

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use rcgen::{KeyPair, PublicKeyData as _, SubjectPublicKeyInfo};
 
-use super::certificate::{claim_of, expiry, lifetime};
-use super::store::{Access, CERTIFICATE_FILE, create_directory, read_text, write_atomically};
-use super::{Identity, IdentityError, Issued};
+use super::certificate::{claim_of, expiry, generate_key, lifetime};
+use super::store::{Access, CA_FILE, CERTIFICATE_FILE, create_directory, read_text, write_atomically};
+use super::{Identity, IdentityError, Issued, Trust, issuer_of};
 use crate::access::{Holder, machine_of};
 use crate::fleet::Certificate;
 
@@ -22,7 +22,7 @@ impl PendingKey {
         if path.exists() {
             return Ok(Self(KeyPair::from_pem(&read_text(path)?)?));
         }
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         path.parent().map(create_directory).transpose()?;
         write_atomically(path, &key.serialize_pem(), Access::OwnerOnly)?;
         Ok(Self(key))
@@ -33,7 +33,7 @@ impl PendingKey {
     /// # Errors
     /// The system has no random source.
     pub fn generate_pem() -> Result<String, IdentityError> {
-        Ok(KeyPair::generate()?.serialize_pem())
+        Ok(generate_key()?.serialize_pem())
     }
 
     /// The key in this text.
@@ -81,7 +81,7 @@ impl Certificate {
             scope: terms.scope,
             ..Holder::of_machine(machine, claim.role, claim.id)
         };
-        Ok(Some(Self { holder, expires: expiry(der)? }))
+        Ok(Some(Self { holder, expires: expiry(der)?, issuer: issuer_of(der)? }))
     }
 }
 
@@ -91,7 +91,34 @@ impl Identity {
     /// # Errors
     /// It is no renewal of this certificate.
     pub fn check_renewal(&self, certificate: &str) -> Result<(), IdentityError> {
-        self.accept_renewal(certificate).map(drop)
+        self.accept_renewal(certificate)
+    }
+
+    /// Whether `offered` is to replace this identity's `ca.pem`: it is later, and has the issuer of the certificate.
+    pub fn accepts(&self, offered: &Trust) -> bool {
+        offered.succeeds(&self.trust()) && offered.has_issued(&self.certificate())
+    }
+
+    /// Writes a later `ca.pem`, a renewed certificate or both into the directory that this identity was loaded from. It leaves out
+    /// a `ca.pem` that another process has overtaken. Running processes pick the files up.
+    ///
+    /// # Errors
+    /// It has no directory or cannot write there, or the certificate is no renewal of this one.
+    pub fn install(&self, trust: Option<&Trust>, certificate: Option<&str>) -> Result<(), IdentityError> {
+        let dir = self.directory().ok_or_else(|| IdentityError::Malformed {
+            what: "the certificate".to_owned(),
+            why: "it was not loaded from a directory".to_owned(),
+        })?;
+        let turn = std::fs::File::open(dir).and_then(|turn| turn.lock().map(|()| turn));
+        let _turn =
+            turn.map_err(|source| IdentityError::File { action: "lock", path: dir.to_owned(), source })?;
+        self.reload()?;
+        if let Some(trust) = trust.filter(|trust| self.accepts(trust)) {
+            write_atomically(&dir.join(CA_FILE), trust.pem(), Access::Everyone)?;
+            self.reload()?;
+        }
+        certificate.map_or(Ok(()), |certificate| self.install_renewal(certificate, dir))?;
+        self.reload()
     }
 
     /// Replaces the certificate in `dir`, from which this identity was loaded. Running processes pick it up.

@@ -15,6 +15,7 @@ mod enrollment;
 mod packet_cipher;
 mod store;
 mod terms;
+mod trust;
 pub mod uri;
 
 use std::fmt;
@@ -22,9 +23,10 @@ use std::str::FromStr;
 
 pub use authority::{Authority, Issued};
 pub use certificate::offline_end;
-pub(crate) use certificate::{PROVIDER, expiry, from_hex, random_bytes, scope_of, sha256, to_hex};
+pub(crate) use certificate::{PROVIDER, from_hex, random_bytes, scope_of, sha256, to_hex};
 pub use enrollment::{PendingKey, check_public_key};
 pub use store::Identity;
+pub use trust::{Trust, TrustState, issuer_of};
 
 /// The number that tells one cluster's certificates and data from another's.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
-use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio::sync::watch;
 
 use super::certificate::{PROVIDER, claim_of, expiry, lifetime, scope_of, sha256};
-use super::{Fingerprint, IdentityError, PeerIdentity};
+use super::{Fingerprint, IdentityError, PeerIdentity, Trust, TrustState, issuer_of};
 use crate::access::Scope;
 use crate::text;
 
@@ -23,36 +23,58 @@ pub(super) const KEY_FILE: &str = "key.pem";
 /// From so many days before its end on a certificate is complained about.
 const WARN_DAYS: i64 = 60;
 
-/// This process's certificate and key, and the authority whose certificates it accepts.
+/// This process's certificate and key, and the authorities whose certificates it accepts. One that was loaded from a directory
+/// follows its files, as long as they name the same holder.
 pub struct Identity {
     me: PeerIdentity,
     scope: Scope,
-    authority: Fingerprint,
-    authority_pem: String,
-    roots: Arc<RootCertStore>,
     current: Mutex<Current>,
-    /// Where a renewed certificate appears.
+    /// That of `current`.
+    state: watch::Sender<TrustState>,
     dir: Option<PathBuf>,
     history: crate::history::Memory,
     /// Derived from the key: the same after a restart, unknown to anyone else.
     reset_secret: [u8; 32],
 }
 
-/// The certificate that handshakes present.
-pub(super) struct Current {
+/// The files that handshakes use.
+struct Current {
+    /// Of the three files.
+    digest: [[u8; 32]; 3],
+    trust: Arc<Trust>,
     certified: CertifiedKey,
-    /// When it ends, in seconds since 1970.
+    state: TrustState,
+    /// When the certificate ends, in seconds since 1970.
     expires: i64,
-    /// When a third of its life is over, if the cluster renews it.
+    /// If the cluster renews it: when a third of its life is over, or at once if there is a newer authority.
     renew_at: Option<i64>,
 }
 
+fn key_from_pem(pem: &str) -> Result<PrivatePkcs8KeyDer<'static>, IdentityError> {
+    PrivatePkcs8KeyDer::from_pem_slice(text::normalize(pem).as_bytes()).map_err(|error| {
+        IdentityError::Malformed { what: "the private key".to_owned(), why: error.to_string() }
+    })
+}
+
+fn read_files(dir: &Path) -> Result<[String; 3], IdentityError> {
+    let read = |name: &str| read_text(&dir.join(name));
+    Ok([read(CA_FILE)?, read(CERTIFICATE_FILE)?, read(KEY_FILE)?])
+}
+
+fn digest_of(files: [&str; 3]) -> [[u8; 32]; 3] {
+    files.map(|file| sha256(file.as_bytes()))
+}
+
 impl Current {
-    fn new(certified: CertifiedKey) -> Result<Self, IdentityError> {
-        let der = certified.end_entity_cert()?;
-        let expires = expiry(der)?;
-        let renew_at = claim_of(der)?.1.is_renewable.then_some(expires - lifetime(der)? * 2 / 3);
-        Ok(Self { certified, expires, renew_at })
+    fn new(files @ [ca, certificate, key]: [&str; 3]) -> Result<Self, IdentityError> {
+        let trust = Arc::new(Trust::from_pem(ca)?);
+        let der = certificate_from_pem(text::normalize(certificate).as_bytes(), "the certificate")?;
+        let (expires, state) = (expiry(&der)?, TrustState { issuer: issuer_of(&der)?, ..trust.goal() });
+        let due = if state.issuer < state.newest { 0 } else { expires - lifetime(&der)? * 2 / 3 };
+        let renew_at = claim_of(&der)?.1.is_renewable.then_some(due);
+        let key = PrivateKeyDer::Pkcs8(key_from_pem(key)?);
+        let certified = CertifiedKey::from_der(trust.chain(der, state.issuer), key, &PROVIDER)?;
+        Ok(Self { digest: digest_of(files), trust, certified, state, expires, renew_at })
     }
 }
 
@@ -67,8 +89,8 @@ impl Identity {
     /// # Errors
     /// A file is missing or damaged, key and certificate do not match, or the certificate holds no identity.
     pub fn load(dir: &Path) -> Result<Identity, IdentityError> {
-        let read = |name: &str| read_text(&dir.join(name));
-        let mut identity = Identity::from_pem(&read(CA_FILE)?, &read(CERTIFICATE_FILE)?, &read(KEY_FILE)?)?;
+        let [ca, certificate, key] = read_files(dir)?;
+        let mut identity = Identity::from_pem(&ca, &certificate, &key)?;
         (identity.dir, identity.history) =
             (Some(dir.to_owned()), crate::history::Memory::open(dir, identity.me.cluster));
         let days = identity.days_left(SystemTime::now());
@@ -90,7 +112,7 @@ impl Identity {
 
     /// When the authority's certificate ends, in seconds since 1970.
     pub fn authority_end(&self) -> Option<i64> {
-        expiry(&certificate_from_pem(self.authority_pem.as_bytes(), "the authority's certificate").ok()?).ok()
+        expiry(self.trust().newest_der()).ok()
     }
 
     /// From when the certificate is to be renewed; `None` if it was issued offline.
@@ -101,31 +123,16 @@ impl Identity {
 
     /// The same from the files' contents.
     pub fn from_pem(ca: &str, certificate: &str, key: &str) -> Result<Identity, IdentityError> {
-        let [ca, certificate, key] = [ca, certificate, key].map(text::normalize);
-        let authority_pem = ca.to_string();
-        let ca = certificate_from_pem(ca.as_bytes(), "the authority's certificate")?;
-        let certificate = certificate_from_pem(certificate.as_bytes(), "the certificate")?;
-        let key = PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes()).map_err(|error| {
-            IdentityError::Malformed { what: "the private key".to_owned(), why: error.to_string() }
-        })?;
-        let me = PeerIdentity::from_certificate(&certificate)?;
-        let (scope, authority) = (scope_of(&certificate)?, Fingerprint(sha256(&ca)));
-        let mut roots = RootCertStore::empty();
-        roots.add(ca)?;
-        let mut seed = b"zabfs stateless reset".to_vec();
-        seed.extend_from_slice(key.secret_pkcs8_der());
-        let reset_secret = sha256(&seed);
-        let certified = CertifiedKey::from_der(vec![certificate], PrivateKeyDer::Pkcs8(key), &PROVIDER)?;
+        let current = Current::new([ca, certificate, key])?;
+        let der = current.certified.end_entity_cert()?;
         Ok(Identity {
-            me,
-            scope,
-            authority,
-            authority_pem,
-            roots: Arc::new(roots),
-            current: Mutex::new(Current::new(certified)?),
+            me: PeerIdentity::from_certificate(der)?,
+            scope: scope_of(der)?,
+            state: watch::Sender::new(current.state),
+            current: Mutex::new(current),
             dir: None,
             history: Default::default(),
-            reset_secret,
+            reset_secret: sha256(&[b"zabfs stateless reset", key_from_pem(key)?.secret_pkcs8_der()].concat()),
         })
     }
 
@@ -139,8 +146,23 @@ impl Identity {
         &self.me
     }
 
-    pub(crate) fn roots(&self) -> &Arc<RootCertStore> {
-        &self.roots
+    /// The authorities that it trusts now.
+    pub fn trust(&self) -> Arc<Trust> {
+        self.current().trust.clone()
+    }
+
+    /// The numbers of those, and of its issuer.
+    pub fn trust_state(&self) -> TrustState {
+        *self.state.borrow()
+    }
+
+    pub(crate) fn trust_changes(&self) -> watch::Receiver<TrustState> {
+        self.state.subscribe()
+    }
+
+    /// The directory that it was loaded from.
+    pub fn directory(&self) -> Option<&Path> {
+        self.dir.as_deref()
     }
 
     /// What the certificate confines this process to.
@@ -148,37 +170,65 @@ impl Identity {
         &self.scope
     }
 
-    /// The fingerprint of the authority's certificate, which join tokens carry.
+    /// The fingerprint of the newest authority's certificate, which join tokens carry.
     pub fn authority(&self) -> Fingerprint {
-        self.authority
-    }
-
-    pub(crate) fn authority_pem(&self) -> &str {
-        &self.authority_pem
+        Fingerprint(sha256(self.trust().newest_der()))
     }
 
     /// For a handshake. The disk is read only while a renewal is due.
     pub(crate) fn certified(&self) -> Arc<SingleCertAndKey> {
-        if self.renewal_time().is_some_and(|at| at <= SystemTime::now())
-            && let Some(dir) = &self.dir
-        {
-            match read_text(&dir.join(CERTIFICATE_FILE)).and_then(|pem| self.accept_renewal(&pem)) {
-                Ok(renewed) => *self.current() = renewed,
-                Err(error) => tracing::debug!("the certificate is not reloaded: {error}"),
-            }
+        if self.renewal_time().is_some_and(|at| at <= SystemTime::now()) {
+            self.follow_files();
         }
         Arc::new(self.current().certified.clone().into())
     }
 
-    pub(super) fn accept_renewal(&self, pem: &str) -> Result<Current, IdentityError> {
+    /// Reloads the files. While they are being replaced one by one they may not fit together; the old ones count until they do.
+    pub(crate) fn follow_files(&self) {
+        if let Err(error) = self.reload() {
+            tracing::debug!("the certificate is not reloaded: {error}");
+        }
+    }
+
+    pub(super) fn reload(&self) -> Result<(), IdentityError> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        let before = self.current().digest;
+        let files = read_files(dir)?;
+        let files = files.each_ref().map(String::as_str);
+        if digest_of(files) == before {
+            return Ok(());
+        }
+        let new = Current::new(files)?;
+        self.check_successor(new.certified.end_entity_cert()?, &new.trust)?;
+        let mut current = self.current();
+        // Otherwise another thread has read the files meanwhile, and perhaps later ones.
+        if current.digest == before {
+            self.state.send_if_modified(|state| std::mem::replace(state, new.state) != new.state);
+            *current = new;
+        }
+        Ok(())
+    }
+
+    fn check_successor(&self, der: &CertificateDer<'_>, trust: &Trust) -> Result<(), IdentityError> {
+        let why = if PeerIdentity::from_certificate(der)? != self.me || scope_of(der)? != self.scope {
+            "it names another identity"
+        } else if !trust.has_issued(der) {
+            "its authority is not in ca.pem"
+        } else {
+            return Ok(());
+        };
+        Err(IdentityError::Malformed { what: "the renewed certificate".to_owned(), why: why.to_owned() })
+    }
+
+    pub(super) fn accept_renewal(&self, pem: &str) -> Result<(), IdentityError> {
         let der = certificate_from_pem(pem.as_bytes(), "the renewed certificate")?;
-        if PeerIdentity::from_certificate(&der)? != self.me {
-            let why = "it names another identity".to_owned();
+        self.check_successor(&der, &self.trust())?;
+        if issuer_of(&der)? < self.trust_state().issuer {
+            let why = "it is from an older authority".to_owned();
             return Err(IdentityError::Malformed { what: "the renewed certificate".to_owned(), why });
         }
-        let certified = CertifiedKey::new(vec![der], self.current().certified.key.clone());
-        certified.keys_match()?;
-        Current::new(certified)
+        let key = self.current().certified.key.clone();
+        Ok(CertifiedKey::new(vec![der], key).keys_match()?)
     }
 
     /// The certificate as DER.
@@ -202,6 +252,14 @@ impl PeerIdentity {
     /// As there.
     pub fn from_pem(certificate: &str) -> Result<PeerIdentity, IdentityError> {
         PeerIdentity::from_certificate(&certificate_from_pem(certificate.as_bytes(), "the certificate")?)
+    }
+
+    /// The DER of a certificate in PEM.
+    ///
+    /// # Errors
+    /// It has none.
+    pub fn der_of(certificate: &str) -> Result<Vec<u8>, IdentityError> {
+        Ok(certificate_from_pem(text::normalize(certificate).as_bytes(), "the certificate")?.to_vec())
     }
 
     /// Whose identity directory `dir` is, by its certificate alone; `None` if it has neither a certificate nor a key.

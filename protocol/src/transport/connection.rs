@@ -16,9 +16,10 @@ use super::workers::Traffic;
 use super::{Lost, TransportError, close_code, probe};
 use crate::access::Scope;
 use crate::channel_kind;
-use crate::identity::{ClusterId, PeerIdentity};
+use crate::identity::{ClusterId, PeerIdentity, TrustState};
 use crate::version::Version;
 
+pub(super) mod trust;
 pub(super) mod welcome;
 
 /// Channels opened by the peer that wait for [`Connection::accept_channel`]; then its next ones wait too.
@@ -40,6 +41,7 @@ struct Inner {
     cluster: ClusterId,
     /// From the welcome, or from the first channel that the peer opens.
     version: Arc<OnceLock<Version>>,
+    peer_trust: trust::Told,
     channels: Mutex<mpsc::Receiver<Opened>>,
     next_group: AtomicU32,
     traffic: Traffic,
@@ -88,8 +90,14 @@ impl Connection {
         (peer, scope): (PeerIdentity, Scope),
         (cluster, version): (ClusterId, Option<Version>),
         probing: Option<(Duration, probe::Pace)>,
-        refusals: Arc<Refusals>,
+        (refusals, trust): (Arc<Refusals>, Arc<trust::TrustWatch>),
     ) -> Connection {
+        let (peer_trust, speaks_first) = (
+            trust::Told::default(),
+            version
+                .as_ref()
+                .is_some_and(|peer| peer.newest.min(Version::own().newest) >= crate::version::ROTATION),
+        );
         let closer = Closer { quic: quic.clone(), peer: peer.to_string(), why: Arc::default(), refusals };
         let (sender, channels) = mpsc::channel(CHANNELS_WAITING_MAX);
         let version = Arc::new(version.map_or_else(OnceLock::new, OnceLock::from));
@@ -102,6 +110,8 @@ impl Connection {
         };
         let mut tasks = vec![tokio::spawn(acceptor.run(sender)).abort_handle()];
         tasks.push(tokio::spawn(watch_revocation(peer.name.clone(), closer.clone())).abort_handle());
+        let trusting = trust.serve(closer.clone(), peer.role, speaks_first, peer_trust.clone());
+        tasks.push(tokio::spawn(trusting).abort_handle());
         if let Some(probing) = probing {
             let watching = watch_port(quic.clone(), closer.clone(), probing);
             tasks.push(tokio::spawn(watching).abort_handle());
@@ -112,6 +122,7 @@ impl Connection {
             scope,
             cluster,
             version,
+            peer_trust,
             channels: Mutex::new(channels),
             next_group: AtomicU32::new(0),
             traffic,
@@ -135,6 +146,11 @@ impl Connection {
     pub fn version(&self) -> u16 {
         let own = Version::own();
         self.peer_version().and_then(|peer| own.negotiate(peer).ok()).unwrap_or(own.oldest)
+    }
+
+    /// What the peer has last said about its authorities. Only connections with a metadata server carry that.
+    pub fn peer_trust(&self) -> Option<TrustState> {
+        *self.inner.peer_trust.borrow()
     }
 
     /// What the peer's certificate confines it to.

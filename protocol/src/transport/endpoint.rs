@@ -9,6 +9,7 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
+use super::connection::trust::TrustWatch;
 use super::connection::{Connection, welcome};
 use super::join::{self, Desk, JoinCall};
 use super::probe::Pace;
@@ -20,7 +21,7 @@ use super::{
     ALPN, Resolver, TransportConfig, TransportError, close_code, is_own_address, link, reachability,
 };
 use crate::access::{AccessRefusals, Revocations, Scope};
-use crate::identity::{Identity, PROVIDER, PeerIdentity, Role, Roles, scope_of};
+use crate::identity::{Identity, PROVIDER, PeerIdentity, Role, Roles, TrustState, scope_of};
 use rustls::pki_types::CertificateDer;
 
 mod tokens;
@@ -77,6 +78,8 @@ struct Inner {
     desk: Arc<Desk>,
     load: Load,
     accepting: Option<AbortHandle>,
+    trust: Arc<TrustWatch>,
+    reloading: Option<AbortHandle>,
 }
 
 impl Endpoint {
@@ -97,6 +100,7 @@ impl Endpoint {
         let serves = identity.me().role.is_server();
         let acceptor = Acceptor {
             identity: identity.clone(),
+            trust: Arc::new(TrustWatch::new(identity.clone())),
             config: Arc::new(config),
             refusals: Arc::new(Refusals::default()),
             desk: Arc::default(),
@@ -114,9 +118,24 @@ impl Endpoint {
         let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
         let (config, refusals, desk) =
             (acceptor.config.clone(), acceptor.refusals.clone(), acceptor.desk.clone());
+        let trust = acceptor.trust.clone();
+        let reloading =
+            identity.directory().map(|_| tokio::spawn(trust.clone().follow_files()).abort_handle());
         let accepting = serves.then(|| tokio::spawn(acceptor.run(quic.clone(), sender)).abort_handle());
         let accepted = Mutex::new(accepted);
-        let inner = Inner { quic, identity, config, local, accepted, refusals, desk, load, accepting };
+        let inner = Inner {
+            quic,
+            identity,
+            config,
+            local,
+            accepted,
+            refusals,
+            desk,
+            load,
+            accepting,
+            trust,
+            reloading,
+        };
         Ok(Endpoint { inner: Arc::new(inner), resolver: Resolver::default() })
     }
 
@@ -156,6 +175,16 @@ impl Endpoint {
     /// This process's certificate.
     pub fn identity(&self) -> &Identity {
         &self.inner.identity
+    }
+
+    /// The same, for another thread.
+    pub fn shared_identity(&self) -> Arc<Identity> {
+        self.inner.identity.clone()
+    }
+
+    /// The furthest state that a metadata server has told this endpoint, and its changes.
+    pub fn servers_trust(&self) -> watch::Receiver<TrustState> {
+        self.inner.trust.heard.subscribe()
     }
 
     /// Refuses these certificates from now on, and closes their connections. An older list than the present one is ignored.
@@ -268,9 +297,7 @@ fn probing(config: &TransportConfig, own: Role, peer: Role) -> Option<(Duration,
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if let Some(accepting) = &self.accepting {
-            accepting.abort();
-        }
+        self.accepting.iter().chain(&self.reloading).for_each(AbortHandle::abort);
     }
 }
 
@@ -299,7 +326,13 @@ impl Inner {
             })?;
             let (refusals, probing) =
                 (self.refusals.clone(), probing(&self.config, self.identity.me().role, peer.0.role));
-            Ok(Connection::new((quic, traffic), peer, (cluster, Some(version)), probing, refusals))
+            Ok(Connection::new(
+                (quic, traffic),
+                peer,
+                (cluster, Some(version)),
+                probing,
+                (refusals, self.trust.clone()),
+            ))
         })
     }
 
@@ -330,6 +363,7 @@ impl Inner {
 #[derive(Clone)]
 struct Acceptor {
     identity: Arc<Identity>,
+    trust: Arc<TrustWatch>,
     config: Arc<TransportConfig>,
     refusals: Arc<Refusals>,
     desk: Arc<Desk>,
@@ -400,7 +434,7 @@ impl Acceptor {
             peer,
             (cluster, None),
             probing,
-            self.refusals.clone(),
+            (self.refusals.clone(), self.trust.clone()),
         )))
     }
 
@@ -427,10 +461,15 @@ impl Acceptor {
     }
 }
 
-pub(super) fn peer_certificate(quic: &quinn::Connection) -> Result<CertificateDer<'static>, String> {
+/// The peer's certificate, and those that it sent with it. Never empty.
+pub(super) fn peer_chain(quic: &quinn::Connection) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates =
         quic.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-    Ok(certificates.and_then(|all| all.into_iter().next()).ok_or("it presented no certificate")?)
+    Ok(*certificates.filter(|all| !all.is_empty()).ok_or("it presented no certificate")?)
+}
+
+pub(super) fn peer_certificate(quic: &quinn::Connection) -> Result<CertificateDer<'static>, String> {
+    Ok(peer_chain(quic)?.swap_remove(0))
 }
 
 /// Closes the connection, with the reason, unless the peer has a certificate that is not revoked.

@@ -4,7 +4,8 @@
 //! 2. The machine verifies the certificate from the handshake: it must be a metadata server's, from that authority.
 //! 3. Only then does it send its [`JoinRequest`], which has the secret.
 //!
-//! A machine whose certificates have expired appends them to its request, and has them renewed.
+//! A machine whose certificates have expired appends them to its request, and has them renewed. One whose authority has been
+//! replaced also sends new keys. Its certificates then only say who it claims to be.
 //!
 //! Each step of the machine is one stream with one postcard message in each direction.
 
@@ -14,9 +15,7 @@ use std::time::Duration;
 
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,10 +23,10 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::refusals::Refusals;
 use super::verify::{Verifier, check_signature, schemes, sentence};
-use super::{Expect, TransportConfig, close_code, endpoint::peer_certificate};
+use super::{Expect, TransportConfig, close_code, endpoint::peer_chain};
 use crate::access::{JoinRequest, JoinResponse};
 use crate::fleet::DISKS_MAX;
-use crate::identity::{Fingerprint, Identity, PROVIDER, PeerIdentity, Role, expiry, sha256};
+use crate::identity::{Fingerprint, Identity, PROVIDER, PeerIdentity, Role, Trust};
 use crate::meta::MetaError;
 use crate::version::{NEWEST, OLDEST};
 
@@ -56,7 +55,8 @@ type Greeting = Result<String, String>;
 pub struct JoinCall {
     /// The request.
     pub request: JoinRequest,
-    /// The certificates (DER) of a machine that rejoins. The cluster's authority has issued them.
+    /// The certificates (DER) of a machine that rejoins. The cluster's authority has issued them, unless the request
+    /// [has keys](JoinRequest::has_keys).
     pub certificates: Vec<Vec<u8>>,
     /// Where it comes from.
     pub address: SocketAddr,
@@ -132,9 +132,14 @@ impl Desk {
         let address = quic.remote_address();
         let (stream, hello) = quic.accept_bi().await.map_err(text)?;
         let (version, authority): Hello = read(hello).await?;
-        let refusal = if authority != identity.authority().0 {
+        let trust = identity.trust();
+        let refusal = if trust.root(Fingerprint(authority)).is_none() {
             refusals.count_foreign_token();
-            Some(format!("the token is for another cluster; this is cluster {}", identity.me().cluster))
+            let or_old = if trust.oldest() > 0 { ", or for an authority that has been replaced" } else { "" };
+            Some(format!(
+                "the token is for another cluster{or_old}; this is cluster {}",
+                identity.me().cluster
+            ))
         } else {
             (!(OLDEST..=NEWEST).contains(&version)).then(|| {
                 format!("the cluster speaks protocol versions {OLDEST} to {NEWEST} and the joining machine version {version}")
@@ -144,14 +149,14 @@ impl Desk {
             refusals.record(address, &why);
             return write(stream, &Greeting::Err(why)).await;
         }
-        write(stream, &Greeting::Ok(identity.authority_pem().to_owned())).await?;
+        write(stream, &Greeting::Ok(trust.pem().to_owned())).await?;
         let (stream, mut request) = quic.accept_bi().await.map_err(text)?;
         let (reply, answer) = oneshot::channel();
         let bytes = request.read_to_end(MESSAGE_BYTES_MAX).await.map_err(text)?;
         let (request, rest) = postcard::take_from_bytes(&bytes).map_err(text)?;
         let certificates: Vec<Vec<u8>> =
             if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).map_err(text)? };
-        if let Err(why) = check_issuer(identity, &certificates) {
+        if let Err(why) = check_issuer(identity, &request, &certificates) {
             refusals.record(address, &why);
             return write(stream, &JoinResponse::Err(MetaError::Refused(why))).await;
         }
@@ -161,19 +166,16 @@ impl Desk {
     }
 }
 
-/// Verifies each certificate as of its last valid moment.
-fn check_issuer(identity: &Identity, certificates: &[Vec<u8>]) -> Result<(), String> {
+fn check_issuer(identity: &Identity, request: &JoinRequest, certificates: &[Vec<u8>]) -> Result<(), String> {
     if certificates.len() > DISKS_MAX + Role::ALL.len() {
         return Err("no machine has so many certificates".into());
     }
-    let verifier = WebPkiClientVerifier::builder_with_provider(identity.roots().clone(), PROVIDER.clone());
-    let verifier = verifier.build().map_err(text)?;
-    certificates.iter().try_for_each(|der| {
-        let end = Duration::from_secs(expiry(der).map_err(text)?.try_into().unwrap_or(0));
-        let verified =
-            verifier.verify_client_cert(&der.as_slice().into(), &[], UnixTime::since_unix_epoch(end));
-        verified.map(drop).map_err(|_| "this machine's certificates are not from this cluster".to_owned())
-    })
+    let is_own = |der: &Vec<u8>| match request.has_keys() {
+        true => PeerIdentity::from_certificate(der).is_ok_and(|peer| peer.cluster == identity.me().cluster),
+        false => identity.trust().has_issued(der),
+    };
+    let foreign = "this machine's certificates are not from this cluster; 'zabfs leave --force' lets it join another cluster";
+    if certificates.iter().all(is_own) { Ok(()) } else { Err(foreign.into()) }
 }
 
 pub(super) fn is_join(quic: &quinn::Connection) -> bool {
@@ -249,17 +251,16 @@ async fn connect(endpoint: &quinn::Endpoint, address: SocketAddr) -> Result<quin
 }
 
 fn verify(quic: &quinn::Connection, ca: &str, authority: Fingerprint) -> Result<(), String> {
-    let ca = CertificateDer::from_pem_slice(ca.as_bytes()).map_err(text)?;
-    if sha256(&ca) != authority.0 {
-        return Err("it sent another authority's certificate".into());
-    }
+    let trust = Trust::from_pem(ca).map_err(text)?;
+    let ca = trust.root(authority).ok_or("it sent another authority's certificate")?.clone();
     let cluster = PeerIdentity::from_certificate(&ca).map_err(text)?.cluster;
     let mut roots = RootCertStore::empty();
     roots.add(ca).map_err(text)?;
     let verifier =
         Verifier::with_roots(cluster, Arc::new(roots), Expect::role(Role::Metadata)).map_err(text)?;
     let name = ServerName::try_from("zabfs").map_err(text)?;
-    let verified = verifier.verify_server_cert(&peer_certificate(quic)?, &[], &name, &[], UnixTime::now());
+    let chain = peer_chain(quic)?;
+    let verified = verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now());
     verified.map(drop).map_err(|error| sentence(&error.to_string()))
 }
 

@@ -22,10 +22,14 @@ use rustls::{
 
 use super::TransportError;
 use super::endpoint::Expect;
-use crate::identity::{ClusterId, Identity, PROVIDER, PeerIdentity};
+use crate::identity::{ClusterId, Identity, PROVIDER, PeerIdentity, TrustState, issuer_of};
 
 /// Clocks may differ by this much.
 const CLOCK_SKEW: Duration = Duration::from_secs(300);
+
+/// How a machine returns that has missed a rotation.
+const RETURN: &str = "run `zabfs token create` on a server and `zabfs join TOKEN` on that machine, which keeps its data; if it was \
+    set up by hand, copy its new tls directory there";
 
 /// Verifies servers that this process connects to, and clients that connect to it.
 #[derive(Debug)]
@@ -33,6 +37,8 @@ pub(super) struct Verifier {
     cluster: ClusterId,
     expect: Expect,
     roots: Arc<RootCertStore>,
+    /// Their numbers, for messages.
+    trusted: Option<TrustState>,
     clients: Arc<dyn ClientCertVerifier>,
     /// A handshake without a client certificate completes, for [`super::join`].
     admits_joiners: bool,
@@ -40,7 +46,7 @@ pub(super) struct Verifier {
 
 impl Verifier {
     pub(super) fn new(identity: &Identity, expect: Expect) -> Result<Arc<Verifier>, TransportError> {
-        Self::with_roots(identity.me().cluster, identity.roots().clone(), expect).map(Arc::new)
+        Self::for_server(identity, expect, false)
     }
 
     pub(super) fn for_server(
@@ -48,8 +54,9 @@ impl Verifier {
         expect: Expect,
         admits_joiners: bool,
     ) -> Result<Arc<Verifier>, TransportError> {
-        let verifier = Self::with_roots(identity.me().cluster, identity.roots().clone(), expect)?;
-        Ok(Arc::new(Verifier { admits_joiners, ..verifier }))
+        let trust = identity.trust();
+        let verifier = Self::with_roots(identity.me().cluster, trust.store().clone(), expect)?;
+        Ok(Arc::new(Verifier { admits_joiners, trusted: Some(trust.goal()), ..verifier }))
     }
 
     pub(super) fn with_roots(
@@ -60,7 +67,22 @@ impl Verifier {
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone())
             .build()
             .map_err(|error| TransportError::Config(error.to_string()))?;
-        Ok(Verifier { cluster, expect, roots, clients, admits_joiners: false })
+        Ok(Verifier { cluster, expect, roots, trusted: None, clients, admits_joiners: false })
+    }
+
+    /// Says which side has missed a rotation, if the certificate claims to be of another authority of this cluster.
+    fn explain(&self, certificate: &CertificateDer<'_>, error: Error) -> Error {
+        let is_own =
+            PeerIdentity::from_certificate(certificate).is_ok_and(|peer| peer.cluster == self.cluster);
+        match (self.trusted.filter(|_| is_own), issuer_of(certificate)) {
+            (Some(trusted), Ok(issuer)) if issuer < trusted.oldest => {
+                refusal(format!("its certificate is from an authority that has been replaced: {RETURN}"))
+            }
+            (Some(trusted), Ok(issuer)) if issuer > trusted.newest => refusal(format!(
+                "the cluster's authority has been replaced, and the machine that checks the certificate has missed that: {RETURN}"
+            )),
+            _ => explain(error),
+        }
     }
 
     fn check_identity(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
@@ -106,7 +128,7 @@ impl ServerCertVerifier for Verifier {
                 PROVIDER.signature_verification_algorithms.all,
             )
         })
-        .map_err(explain)?;
+        .map_err(|error| self.explain(end_entity, error))?;
         self.check_identity(end_entity)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -152,7 +174,7 @@ impl ClientCertVerifier for Verifier {
         with_tolerance(now, |now| {
             self.clients.verify_client_cert(end_entity, intermediates, now).map(|_| ())
         })
-        .map_err(explain)?;
+        .map_err(|error| self.explain(end_entity, error))?;
         self.check_identity(end_entity)?;
         Ok(ClientCertVerified::assertion())
     }

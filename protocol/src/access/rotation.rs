@@ -1,0 +1,89 @@
+//! Replacing the cluster's authority. Each request needs protocol version [`ROTATION`](crate::version::ROTATION).
+//!
+//! A rotation has two steps. First every holder gets a [`ca.pem`](crate::identity::Trust) with both authorities, and a certificate
+//! of the new one. Then `ca.pem` loses the old one.
+
+use super::AuthorityPem;
+use crate::identity::TrustState;
+use serde::{Deserialize, Serialize};
+
+/// Most names that [`Request::Behind`] leaves out.
+pub const WITHOUT_MAX: usize = 1024;
+
+/// A request to the leader. All may be repeated. They are for administrators unless stated otherwise.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Request {
+    /// For anyone → [`Reply::Trust`]
+    Trust,
+    /// Stores an authority that the present one has cross-signed → [`Reply::Done`]
+    Begin(AuthorityPem),
+    /// Drops the predecessor of the authority with this number → [`Reply::Done`]
+    Finish(u32),
+    /// Replaces the secrets that a thief has, and ends all tokens and clients' sessions → [`Reply::AccessKeys`]
+    Recover {
+        /// For a cluster that stores its authority. The servers have to trust it already.
+        authority: Option<AuthorityPem>,
+        /// The new secret of the tickets. The same one again changes nothing.
+        tickets: crate::ticket::TicketSecret,
+    },
+    /// A page of the holders that have not reached a goal → [`Reply::Behind`]
+    Behind {
+        /// If it has one authority, clients that are away do not count.
+        goal: TrustState,
+        /// Machines and certificates that do not count.
+        without: Vec<String>,
+        /// From the page before.
+        after: Option<String>,
+    },
+}
+
+/// The result of a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Reply {
+    /// It is committed.
+    Done,
+    /// The cluster's `ca.pem`, if it stores its authority.
+    Trust(Option<String>),
+    /// The names of the S3 access keys, whose secrets the cluster cannot replace by itself.
+    AccessKeys(Vec<String>),
+    /// Some of the holders that are behind, and where the next page begins.
+    Behind(Vec<Laggard>, Option<String>),
+}
+
+/// A holder that has not reached a goal.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Laggard {
+    /// Its machine or host; empty if that is not known.
+    pub host: String,
+    /// The name of its certificate, or else its role and number.
+    pub name: String,
+    /// Why it is behind.
+    pub cause: Cause,
+}
+
+impl Laggard {
+    /// A value with these fields.
+    pub fn new(host: &str, name: &str, cause: Cause) -> Self {
+        Self { host: host.to_owned(), name: name.to_owned(), cause }
+    }
+
+    /// Whether an operator means it by this name.
+    pub fn is_named(&self, name: &str) -> bool {
+        self.host == name || self.name == name
+    }
+}
+
+/// Why a holder is behind.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Cause {
+    /// It runs this release, which never reloads `ca.pem`.
+    OldRelease(String),
+    /// It runs, and does not have the new files.
+    OldFiles,
+    /// It is not connected.
+    Away,
+}
