@@ -5,12 +5,12 @@ use crate::node::Node;
 use crate::state::layers::View;
 use bytes::Bytes;
 use protocol::access::{
-    JoinRequest, JoinResponse, Joined, Reply, Request, check_machine_name, revoked_message,
+    JoinRequest, JoinResponse, Joined, Reply, Request, check_machine_name, revoked_message, rotation,
 };
 use protocol::call::{self, Response};
 use protocol::channel_kind;
 use protocol::fleet::{self, Certificate};
-use protocol::identity::{Authority, PeerIdentity, Role, check_public_key};
+use protocol::identity::{Authority, Identity, PeerIdentity, Role, Trust, check_public_key};
 use protocol::meta::{MetaError, MetadataServers};
 use protocol::transport::rpc::Responder;
 use protocol::transport::{Connection, Endpoint, Expect, JoinCall};
@@ -34,6 +34,35 @@ fn authority(state: &dyn View) -> Result<Authority, MetaError> {
         .map_err(refused)
 }
 
+/// The stored authority, if it may sign. It may not after a restore of an older backup, or until a stolen one is replaced.
+fn signer(state: &dyn View, identity: &Identity) -> Result<Authority, MetaError> {
+    match authority(state)? {
+        authority if authority.is_trusted_by(identity) => Ok(authority),
+        authority if identity.accepts(authority.trust()) => Err(MetaError::Overloaded),
+        _ => Err(refused(
+            "the cluster's metadata has an authority that its servers have replaced; see 'zabfs cert rotate-ca'",
+        )),
+    }
+}
+
+/// Writes the stored `ca.pem` into this server's directory, if it is later. `settled` is the last one that needs no further look.
+async fn follow_authority(node: &RefCell<Node>, endpoint: &Endpoint, settled: &mut String) {
+    let row = access::authority(&node.borrow().committed());
+    let Some(pem) = row.ok().flatten().map(|row| row.pem.certificate).filter(|pem| pem != settled) else {
+        return;
+    };
+    let (identity, Ok(trust)) = (endpoint.shared_identity(), Trust::from_pem(&pem)) else { return };
+    if !trust.succeeds(&identity.trust()) {
+        *settled = pem;
+    } else if identity.accepts(&trust)
+        && let Ok(Err(error)) =
+            tokio::task::spawn_blocking(move || identity.install(Some(&trust), None)).await
+    {
+        tracing::warn!("cannot take the cluster's new ca.pem: {error}");
+        *settled = pem;
+    }
+}
+
 /// Gives the endpoint the revocations of the committed state. Returns whether joining is on.
 pub(crate) fn refresh(node: &RefCell<Node>, endpoint: &Endpoint) -> bool {
     let node = node.borrow();
@@ -53,17 +82,22 @@ pub(crate) async fn run(node: Rc<RefCell<Node>>, endpoint: Endpoint) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut joins = endpoint.accept_joins().expect("only this task accepts joins");
+    let (mut settled, identity) = (String::new(), endpoint.identity());
     let mut poll = tokio::time::interval(POLL_INTERVAL);
     poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = poll.tick() => {
                 refresh(&node, &endpoint);
+                follow_authority(&node, &endpoint, &mut settled).await;
             }
-            Some(mut call) = joins.recv() => match screen(&mut call) {
-                Ok(certificates) => node.borrow_mut().join(call, certificates),
-                Err(error) => drop(call.reply.send(Err(error))),
-            },
+            Some(mut call) = joins.recv() => {
+                let may_sign = signer(&node.borrow().committed(), identity).map(drop);
+                match may_sign.and_then(|()| screen(&mut call)) {
+                    Ok(certificates) => node.borrow_mut().join(call, certificates),
+                    Err(error) => drop(call.reply.send(Err(error))),
+                }
+            }
         }
     }
 }
@@ -81,9 +115,10 @@ fn screen(call: &mut JoinCall) -> Result<Vec<Certificate>, MetaError> {
 }
 
 /// A token knows a repeated request by its keys. Certificates are public, so a machine that rejoins has its certificates in their
-/// place: otherwise it could ask again without them, and get another machine's names for keys of its own.
+/// place: otherwise it could ask again without them, and get another machine's names for keys of its own. One that has missed a
+/// rotation is admitted for exactly that.
 fn screen_keys(request: &mut JoinRequest, certificates: &[Vec<u8>]) -> Result<(), MetaError> {
-    if certificates.is_empty() {
+    if certificates.is_empty() || request.has_keys() {
         return request.keys.iter().try_for_each(|key| check_public_key(key)).map_err(refused);
     }
     request.keys = [certificates.concat(), Vec::new(), Vec::new(), Vec::new()];
@@ -103,11 +138,14 @@ pub(crate) fn certify(
     };
     let (authority, mut certificates) = (authority(state)?, Vec::new());
     for holder in holders {
-        let is_its =
-            |der: &&Vec<u8>| PeerIdentity::from_certificate(der).is_ok_and(|peer| peer.name == holder.name);
-        let certificate = match expired.iter().find(is_its) {
-            Some(der) => authority.renew(der),
-            None => authority.certify(&holder, holder.role.map(|role| request.key(role)).unwrap_or_default()),
+        let mut presented =
+            expired.iter().filter_map(|der| Some((der, PeerIdentity::from_certificate(der).ok()?)));
+        let certificate = match presented.find(|(_, peer)| peer.name == holder.name) {
+            Some((der, _)) if !request.has_keys() => authority.renew(der),
+            old => {
+                let key = holder.role.map(|role| request.key(role)).unwrap_or_default();
+                authority.certify_as(&holder, key, old.map(|(_, peer)| peer.fingerprint))
+            }
         };
         certificates.push((holder, certificate.map_err(refused)?));
     }
@@ -123,7 +161,7 @@ pub(crate) fn serve(
     responder: Responder<Response>,
 ) {
     let reply = match &request {
-        Request::Renew => renew(&node.borrow().committed(), connection),
+        Request::Renew => renew(&node.borrow().committed(), endpoint.identity(), connection),
         Request::Refusals => {
             Ok(Reply::Refusals(node.borrow().access_refusals() + endpoint.access_refusals()))
         }
@@ -134,11 +172,22 @@ pub(crate) fn serve(
             Ok(_) => Err(refused("this is not the authority of this cluster")),
             Err(error) => Err(refused(error)),
         },
+        Request::Rotation(rotation) => match screen_rotation(rotation, endpoint.identity()) {
+            Ok(()) => {
+                if matches!(rotation, rotation::Request::Behind { after: None, .. }) {
+                    node.borrow_mut().note_trust(endpoint.identity().trust_state());
+                }
+                return node.borrow_mut().access(client, request, responder);
+            }
+            Err(error) => Err(error),
+        },
         Request::Fleet(fleet::Request::CheckIn(_)) => {
             let own = Certificate::from_der(&connection.certificate()).ok().flatten();
             return node.borrow_mut().access(client, Request::Fleet(fleet::Request::CheckIn(own)), responder);
         }
-        Request::Fleet(fleet::Request::Sign(key)) => sign(&node.borrow().committed(), connection, key),
+        Request::Fleet(fleet::Request::Sign(key)) => {
+            sign(&node.borrow().committed(), endpoint.identity(), connection, key)
+        }
         Request::Fleet(fleet::Request::CallBack) if connection.peer().role == Role::Data => {
             return drop(tokio::task::spawn_local(call_back(
                 endpoint.clone(),
@@ -152,6 +201,20 @@ pub(crate) fn serve(
         _ => return node.borrow_mut().access(client, request, responder),
     };
     responder.send(&reply.map(call::Reply::Access), Bytes::new());
+}
+
+/// Checks that a new authority has its key, and that this server can follow it.
+fn screen_rotation(request: &rotation::Request, identity: &Identity) -> Result<(), MetaError> {
+    let (rotation::Request::Begin(pem) | rotation::Request::Recover { authority: Some(pem), .. }) = request
+    else {
+        return Ok(());
+    };
+    let authority = Authority::import(pem).map_err(refused)?;
+    let is_successor = matches!(request, rotation::Request::Begin(_)) && identity.accepts(authority.trust());
+    if is_successor || authority.is_trusted_by(identity) {
+        return Ok(());
+    }
+    Err(refused("this authority does not follow that of the metadata servers"))
 }
 
 /// Connects to the data server at the other end, as a client would.
@@ -168,20 +231,25 @@ async fn call_back(endpoint: Endpoint, connection: Connection, responder: Respon
 }
 
 /// Signs the certificate that the sender's machine has reserved for this key. A server that lags leaves it to the others.
-fn sign(state: &dyn View, connection: &Connection, key: &[u8]) -> Result<Reply, MetaError> {
+fn sign(
+    state: &dyn View,
+    identity: &Identity,
+    connection: &Connection,
+    key: &[u8],
+) -> Result<Reply, MetaError> {
     let reserved = machines::reserved(state, &connection.peer().name, key).map_err(refused)?;
     let holder = reserved.ok_or(MetaError::NotLeader { leader: None })?;
-    let certificate = authority(state)?.certify(&holder, key).map_err(refused)?;
+    let certificate = signer(state, identity)?.certify(&holder, key).map_err(refused)?;
     Ok(Reply::Fleet(fleet::Reply::Certified(holder, certificate)))
 }
 
 /// Any server may renew: a revocation is by name, so it also covers what a lagging server has signed.
-fn renew(state: &dyn View, connection: &Connection) -> Result<Reply, MetaError> {
+fn renew(state: &dyn View, identity: &Identity, connection: &Connection) -> Result<Reply, MetaError> {
     let name = &connection.peer().name;
     if access::is_revoked(state, name).map_err(refused)? {
         return Err(refused(revoked_message(name)));
     }
-    authority(state)?.renew(&connection.certificate()).map(Reply::Certificate).map_err(refused)
+    signer(state, identity)?.renew(&connection.certificate()).map(Reply::Certificate).map_err(refused)
 }
 
 /// Sends a data server the revocations, now and at every change. Without any, no channel is opened.
@@ -212,6 +280,7 @@ mod tests {
         let mut join = JoinRequest::default();
         join.keys.fill(key.clone());
         let mut rejoin = join.clone();
+        rejoin.keys[3].clear();
         assert_eq!((screen_keys(&mut join, &[]), screen_keys(&mut rejoin, &[key])), (Ok(()), Ok(())));
         assert_ne!(join.digest(), rejoin.digest());
         assert!(screen_keys(&mut rejoin, &[]).is_err());

@@ -16,10 +16,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Never ends.
 pub(crate) async fn watch(node: Rc<RefCell<Node>>, endpoint: Endpoint) {
     let identity = endpoint.identity();
-    let (authority, own) = (identity.authority_end(), offline_end(&identity.certificate()));
     // By fingerprint, so that each certificate is parsed once.
     let mut ends = BTreeMap::new();
     loop {
+        let (authority, own) = (identity.authority_end(), offline_end(&identity.certificate()));
         let known = std::mem::take(&mut ends);
         let mut servers = BTreeMap::from_iter(own.map(|end| (identity.me().name.clone(), end)));
         let mut note = |connection: &Connection| {
@@ -33,7 +33,11 @@ pub(crate) async fn watch(node: Rc<RefCell<Node>>, endpoint: Endpoint) {
             servers.extend(end.map(|end| (peer.name.clone(), end)));
         };
         node.borrow().server_connections().for_each(&mut note);
-        node.borrow_mut().note_lifetimes(Lifetimes { authority, servers });
+        node.borrow_mut().note_lifetimes(Lifetimes {
+            authority,
+            is_rotating: identity.trust().is_rotating(),
+            servers,
+        });
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }

@@ -253,6 +253,17 @@ impl Node {
             .filter(|connection| connection.peer().role.is_server())
     }
 
+    /// Tells the core which authorities this server and its peers use.
+    pub(crate) fn note_trust(&mut self, own: protocol::identity::TrustState) {
+        self.core.handle_trust(None, own);
+        for (client, link) in &self.links {
+            link.connection
+                .peer_trust()
+                .into_iter()
+                .for_each(|trust| self.core.handle_trust(Some(*client), trust));
+        }
+    }
+
     /// Tells the core when the certificates end that nobody renews.
     pub(crate) fn note_lifetimes(&mut self, lifetimes: crate::replica::Lifetimes) {
         self.core.handle_lifetimes(lifetimes);

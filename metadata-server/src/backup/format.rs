@@ -4,6 +4,7 @@
 //! in the order of their keys, and the trailer says how much there must have been.
 
 use super::BackupError;
+use super::encryption::{ENCRYPTED_FORMAT, NO_KEY};
 use crate::disk_layer::next_row;
 use crate::quorum::SNAPSHOT_CHUNK_BYTES_MAX;
 use crate::state::key;
@@ -15,7 +16,7 @@ use std::fs::File;
 use std::io::{BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// The newest version of the file. The rows have their own, in the head.
+/// The newest version of a file in clear. The rows have their own, in the head.
 pub const BACKUP_FORMAT: u32 = 2;
 /// The version without compressed blocks.
 const PLAIN_FORMAT: u32 = 1;
@@ -127,6 +128,59 @@ fn block_crc(header: &[u8; BLOCK_HEADER_BYTES], body: &[u8]) -> u32 {
     crc32c_append(crc32c_append(crc, &header[16..]), body)
 }
 
+/// Returns the bytes written.
+pub(super) fn write_head(out: &mut impl Write, head: &BackupHead, format: u32) -> std::io::Result<u64> {
+    let body = postcard::to_stdvec(head).map_err(std::io::Error::other)?;
+    let mut prefix = [0; PREFIX_BYTES];
+    prefix[..8].copy_from_slice(MAGIC);
+    prefix[8..12].copy_from_slice(&format.to_le_bytes());
+    prefix[12..16].copy_from_slice(&(body.len() as u32).to_le_bytes());
+    let crc = crc32c_append(crc32c(&prefix[8..16]), &body);
+    prefix[16..].copy_from_slice(&crc.to_le_bytes());
+    out.write_all(&prefix)?;
+    out.write_all(&body)?;
+    Ok((PREFIX_BYTES + body.len()) as u64)
+}
+
+/// The beginning of a file, which is never encrypted.
+pub(super) struct Opening {
+    pub(super) format: u32,
+    pub(super) head: BackupHead,
+    pub(super) bytes: u64,
+}
+
+pub(super) fn read_head(input: &mut impl Read, path: &Path) -> Result<Opening, BackupError> {
+    let foreign = |why| BackupError::Foreign { path: path.to_owned(), why };
+    let newer = |what, found, supported| BackupError::Newer { path: path.to_owned(), what, found, supported };
+    let damaged = |why: &str| BackupError::Damaged { path: path.to_owned(), offset: 0, why: why.into() };
+    let mut prefix = [0; PREFIX_BYTES];
+    let found = fill(input, &mut prefix).map_err(BackupError::io("read", path))?;
+    if found < PREFIX_BYTES || !prefix.starts_with(MAGIC) {
+        return Err(foreign("it does not begin like one"));
+    }
+    let format = number(&prefix, 8);
+    if format > ENCRYPTED_FORMAT {
+        return Err(newer("format", format, ENCRYPTED_FORMAT));
+    }
+    let length = number(&prefix, 12) as usize;
+    if length > HEAD_BYTES_MAX {
+        return Err(damaged("its head is too long"));
+    }
+    let mut body = vec![0; length];
+    let found = fill(input, &mut body).map_err(BackupError::io("read", path))?;
+    let crc = crc32c_append(crc32c(&prefix[8..16]), &body);
+    if found < length || crc != number(&prefix, 16) {
+        return Err(damaged("its head does not match its checksum"));
+    }
+    let Ok((head, [])) = postcard::take_from_bytes::<BackupHead>(&body) else {
+        return Err(damaged("its head does not decode"));
+    };
+    if head.state_format > FORMAT_VERSION {
+        return Err(newer("rows of format", head.state_format, FORMAT_VERSION));
+    }
+    Ok(Opening { format, head, bytes: (PREFIX_BYTES + length) as u64 })
+}
+
 /// Writes a backup.
 pub struct BackupWriter<W> {
     out: W,
@@ -141,17 +195,8 @@ impl<W: Write> BackupWriter<W> {
     /// # Errors
     /// The disk.
     pub fn new(mut out: W, head: BackupHead) -> std::io::Result<Self> {
-        let body = postcard::to_stdvec(&head).map_err(std::io::Error::other)?;
-        let mut prefix = [0; PREFIX_BYTES];
-        prefix[..8].copy_from_slice(MAGIC);
         let format = if head.state_format >= COMPRESSED_ROWS { BACKUP_FORMAT } else { PLAIN_FORMAT };
-        prefix[8..12].copy_from_slice(&format.to_le_bytes());
-        prefix[12..16].copy_from_slice(&(body.len() as u32).to_le_bytes());
-        let crc = crc32c_append(crc32c(&prefix[8..16]), &body);
-        prefix[16..].copy_from_slice(&crc.to_le_bytes());
-        out.write_all(&prefix)?;
-        out.write_all(&body)?;
-        let written = (PREFIX_BYTES + body.len()) as u64;
+        let written = write_head(&mut out, &head, format)?;
         Ok(Self { out, head, tally: Tally::default(), written })
     }
 
@@ -225,37 +270,16 @@ impl<R: Read> BackupReader<R> {
     /// # Errors
     /// As for [`BackupReader::open`].
     pub fn new(mut input: R, path: &Path) -> Result<Self, BackupError> {
-        let foreign = |why| BackupError::Foreign { path: path.to_owned(), why };
-        let newer =
-            |what, found, supported| BackupError::Newer { path: path.to_owned(), what, found, supported };
-        let damaged = |why: &str| BackupError::Damaged { path: path.to_owned(), offset: 0, why: why.into() };
-        let mut prefix = [0; PREFIX_BYTES];
-        let found = fill(&mut input, &mut prefix).map_err(BackupError::io("read", path))?;
-        if found < PREFIX_BYTES || !prefix.starts_with(MAGIC) {
-            return Err(foreign("it does not begin like one"));
+        match read_head(&mut input, path)? {
+            Opening { format: ENCRYPTED_FORMAT, .. } => {
+                Err(BackupError::io("decrypt", path)(std::io::Error::other(NO_KEY)))
+            }
+            opening => Ok(Self::after(input, path, opening)),
         }
-        let format = number(&prefix, 8);
-        if format > BACKUP_FORMAT {
-            return Err(newer("format", format, BACKUP_FORMAT));
-        }
-        let length = number(&prefix, 12) as usize;
-        if length > HEAD_BYTES_MAX {
-            return Err(damaged("its head is too long"));
-        }
-        let mut body = vec![0; length];
-        let found = fill(&mut input, &mut body).map_err(BackupError::io("read", path))?;
-        let crc = crc32c_append(crc32c(&prefix[8..16]), &body);
-        if found < length || crc != number(&prefix, 16) {
-            return Err(damaged("its head does not match its checksum"));
-        }
-        let Ok((head, [])) = postcard::take_from_bytes::<BackupHead>(&body) else {
-            return Err(damaged("its head does not decode"));
-        };
-        if head.state_format > FORMAT_VERSION {
-            return Err(newer("rows of format", head.state_format, FORMAT_VERSION));
-        }
-        let offset = (PREFIX_BYTES + length) as u64;
-        Ok(Self { input, path: path.to_owned(), head, tally: Tally::default(), offset, is_done: false })
+    }
+
+    pub(super) fn after(input: R, path: &Path, Opening { head, bytes, .. }: Opening) -> Self {
+        Self { input, path: path.to_owned(), head, tally: Tally::default(), offset: bytes, is_done: false }
     }
 
     /// What it is of.

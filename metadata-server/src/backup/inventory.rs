@@ -1,7 +1,7 @@
 //! What a backup says about machines, for those who restore it.
 
 use super::BackupError;
-use super::format::BackupReader;
+use super::encryption::{BackupFile, Keys};
 use crate::cluster::access::{AuthorityRow, authority_key};
 use crate::state::history::History;
 use crate::state::key;
@@ -39,8 +39,16 @@ impl Inventory {
     /// # Errors
     /// It is none, or damaged.
     pub fn of(file: &Path) -> Result<Self, BackupError> {
+        Self::with_keys(file, &Keys::default())
+    }
+
+    /// The same for a backup that may be encrypted.
+    ///
+    /// # Errors
+    /// As there, or none of the keys fits.
+    pub fn with_keys(file: &Path, keys: &Keys) -> Result<Self, BackupError> {
         let (mut reader, mut found, authority, history) =
-            (BackupReader::open(file)?, Self::default(), authority_key(), History::key());
+            (BackupFile::open(file)?.read(keys)?, Self::default(), authority_key(), History::key());
         while let Some(mut block) = reader.next_block()? {
             while let (Ok(key_bytes), Ok(value_bytes)) = (block.try_get_u32_le(), block.try_get_u32_le()) {
                 let mut take = |count: u32| block.split_to(block.len().min(count as usize));

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `serve` | a server hands the rows of one checkpoint to an administrator, a little at a time |
 //! | [`format`] | the file: head, checksummed blocks of rows, trailer |
+//! | [`encryption`] | the same file, encrypted to public keys |
 //! | [`salvage`] | the same file from what one stopped server has |
 //! | [`inventory`] | the data servers and the authority that a file knows |
 //! | [`restore`] | directories of metadata servers made from a file |
@@ -12,6 +13,7 @@
 //! everything that was answered before the backup was asked for. `docs/internals/FORMATS.md` draws the file.
 
 mod builder;
+pub mod encryption;
 mod fork;
 pub mod format;
 pub mod inventory;

@@ -13,7 +13,8 @@
 
 use super::BackupError;
 use super::builder::{Builder, Built};
-use super::format::{BackupReader, Summary, verify};
+use super::encryption::BackupFile;
+use super::format::Summary;
 use super::inventory::Inventory;
 use super::succession::Succession;
 use crate::disk_layer::{RowSink, StateFile};
@@ -149,14 +150,15 @@ impl Restore {
         mut succession: Succession,
         hosts: &BTreeSet<String>,
     ) -> Result<Restored, BackupError> {
-        let backup = verify(&self.file)?;
+        let backup = BackupFile::open(&self.file)?.verify(&succession.keys)?;
+        let witnessed = Inventory::with_keys(&self.file, &succession.keys)?.witnessed;
         if backup.head.cluster != self.cluster.0 {
             let found = ClusterId(backup.head.cluster).to_string();
             return Err(BackupError::ForeignCluster { found, expected: self.cluster.to_string() });
         }
         let locks = self.lock_homes()?;
         let marks = self.homes.values().map(|home| Memory::open(&home.dir, self.cluster).get());
-        succession.seen = marks.fold(succession.seen.max(Inventory::of(&self.file)?.witnessed), Mark::max);
+        succession.seen = marks.fold(succession.seen.max(witnessed), Mark::max);
         // What an interrupted run left stays until one succeeds: the state may be set aside already, and without that
         // name the server would start as a new one.
         let mut made: Vec<PathBuf> = self.homes.values().map(|home| home.dir.join(RESTORING)).collect();
@@ -270,7 +272,7 @@ fn build(
     now: Timestamp,
 ) -> Result<Built, BackupError> {
     let failed = |error: &dyn std::fmt::Display| make(path, error);
-    let mut reader = BackupReader::open(file)?;
+    let mut reader = BackupFile::open(file)?.read(&succession.keys)?;
     let head = reader.head().clone();
     let (zxid, progress) = succession.first_progress(&head, now);
     let mut sink = RowSink::for_format(path, head.state_format).map_err(|e| failed(&e))?;

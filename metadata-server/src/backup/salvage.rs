@@ -29,6 +29,19 @@ pub fn salvage<W: Write>(
     out: W,
     now: Timestamp,
 ) -> Result<(W, Summary), BackupError> {
+    salvage_into(dir, scratch, |_| Ok(out), now)
+}
+
+/// The same, with an output that depends on the head.
+///
+/// # Errors
+/// As there.
+pub fn salvage_into<W: Write>(
+    dir: &Path,
+    scratch: &Path,
+    open: impl FnOnce(&protocol::meta::BackupHead) -> std::io::Result<W>,
+    now: Timestamp,
+) -> Result<(W, Summary), BackupError> {
     let unusable =
         |error: StorageError| BackupError::Salvage { path: dir.to_owned(), why: error.to_string() };
     let stopped = storage::inspect(dir).map_err(unusable)?;
@@ -51,8 +64,9 @@ pub fn salvage<W: Write>(
     let directories = stopped.record.membership.directories().map(|uuid| uuid.0).collect();
     let view = BackupView { cluster: ClusterId(stopped.cluster), taken: now, directories };
     let head = head(&file.view()?, &view)?;
-    let mut writer =
-        BackupWriter::new(out, head).map_err(BackupError::io("write", Path::new("the backup")))?;
+    let mut writer = open(&head)
+        .and_then(|out| BackupWriter::new(out, head))
+        .map_err(BackupError::io("write", Path::new("the backup")))?;
     let mut source = file.source()?;
     while let Some(rows) = source.next_chunk().map_err(|error| StoreError(error.to_string()))? {
         writer.push(&rows)?;

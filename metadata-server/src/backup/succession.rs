@@ -26,6 +26,10 @@ pub struct Succession {
     pub revoked: BTreeSet<String>,
     /// For so many seconds the trash and the bytes past the files' restored sizes are kept, for a newer backup.
     pub reprieve_s: u32,
+    /// The authority of the restored cluster, if the backup's has been replaced since.
+    pub authority: Option<protocol::access::AuthorityPem>,
+    /// The keys for an encrypted backup.
+    pub keys: super::encryption::Keys,
 }
 
 impl Succession {

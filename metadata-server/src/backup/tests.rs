@@ -1,4 +1,5 @@
 use super::*;
+use crate::backup::encryption::{BackupFile, Envelope, Keys};
 use crate::backup::restore::{Home, Restore, raise};
 use crate::quorum::storage::RESTORING;
 use crate::state::record::encode;
@@ -97,9 +98,9 @@ fn foreign_and_newer_files_are_refused_with_a_sentence() {
     let foreign = read(b"{\"cluster\": \"this is no backup\"}").expect_err("foreign").to_string();
     assert!(foreign.contains("is no backup of zabfs metadata"), "{foreign}");
     let mut newer = backup();
-    newer[8] = 3;
+    newer[8] = 4;
     let newer = read(&newer).expect_err("newer").to_string();
-    assert!(newer.contains("has format 3") && newer.contains("upgrade"), "{newer}");
+    assert!(newer.contains("has format 4") && newer.contains("upgrade"), "{newer}");
     let rows = BackupHead { state_format: FORMAT_VERSION + 1, ..head() };
     let newer = BackupWriter::new(Vec::new(), rows).expect("begins").out;
     let newer = read(&newer).expect_err("newer rows").to_string();
@@ -150,5 +151,91 @@ fn a_restore_that_fails_leaves_the_mark_of_an_interrupted_one() {
         }
         assert!(restore.run().is_err(), "the backup has no pool");
         assert_eq!(mark.exists(), is_interrupted);
+    }
+}
+
+/// A private key's file, and the public key.
+#[allow(deprecated, reason = "most users have X25519 keys")]
+fn key_pair(is_post_quantum: bool) -> (String, String) {
+    use age::secrecy::ExposeSecret as _;
+    let (private, public) = if is_post_quantum {
+        let key = age::pq::Identity::generate();
+        (key.to_string(), key.to_public().to_string())
+    } else {
+        let key = age::x25519::Identity::generate();
+        (key.to_string(), key.to_public().to_string())
+    };
+    (format!("\u{feff}# public key: {public}\r\n{}\r\n", private.expose_secret()), public)
+}
+
+fn encrypted(recipients: &str) -> Vec<u8> {
+    let envelope = Envelope::new(Vec::new(), &head(), &recipients.parse().unwrap()).unwrap();
+    let mut writer = BackupWriter::new(envelope, head()).unwrap();
+    blocks().iter().for_each(|block| writer.push(block).unwrap());
+    let (envelope, summary) = writer.finish().unwrap();
+    envelope.finish(summary.rows).unwrap().0
+}
+
+fn load_keys(dir: &Path, text: &str) -> Result<Keys, BackupError> {
+    std::fs::write(dir.join("key"), text).unwrap();
+    Keys::load(&dir.join("key"))
+}
+
+#[test]
+fn an_encrypted_backup_opens_with_each_of_its_keys_and_no_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("backup");
+    for is_post_quantum in [false, true] {
+        let [one, two, other] = [(); 3].map(|()| key_pair(is_post_quantum));
+        let bytes = encrypted(&format!("{}, {}", one.1, two.1));
+        assert!(!bytes.windows(8).any(|part| part == b"progress"));
+        std::fs::write(&path, bytes).unwrap();
+        let read = |keys: &Keys| {
+            let mut reader = BackupFile::open(&path)?.read(keys)?;
+            std::iter::from_fn(|| reader.next_block().transpose()).collect::<Result<Vec<_>, _>>()
+        };
+        for (private, _) in [one, two] {
+            assert_eq!(read(&load_keys(dir.path(), &private).unwrap()).unwrap(), blocks());
+        }
+        let wrong = read(&load_keys(dir.path(), &other.0).unwrap()).unwrap_err().to_string();
+        assert!(wrong.contains("encrypted to another key"), "{wrong}");
+        assert!(read(&Keys::default()).unwrap_err().to_string().contains("--key"));
+        assert!(verify(&path).unwrap_err().to_string().contains("--key"));
+        let summary = BackupFile::open(&path).unwrap().verify(&Keys::default()).unwrap();
+        assert_eq!((summary.head, summary.rows), (head(), 4));
+    }
+}
+
+#[test]
+fn damage_to_an_encrypted_backup_shows_without_its_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, whole) = (dir.path().join("backup"), encrypted(&key_pair(false).1));
+    for at in 0..whole.len() {
+        let mut flipped = whole.clone();
+        flipped[at] ^= 4;
+        for bytes in [&flipped[..], &whole[..at]] {
+            std::fs::write(&path, bytes).unwrap();
+            assert!(
+                BackupFile::open(&path).and_then(|file| file.verify(&Keys::default())).is_err(),
+                "byte {at}"
+            );
+        }
+    }
+}
+
+#[test]
+fn mistaken_keys_are_refused_and_never_quoted() {
+    let (dir, (private, public)) = (tempfile::tempdir().unwrap(), key_pair(false));
+    let secret = private.lines().last().unwrap();
+    for (text, cause) in
+        [(&public[..], "no line"), (&secret[..70], "incomplete"), ("age-encryption.org/v1", "passphrase")]
+    {
+        let error = load_keys(dir.path(), text).unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains(&secret[..30]), "{error}");
+    }
+    let mixed = format!("{public},{}", key_pair(true).1);
+    for text in [secret, &public[..61], &public.replace("age1", "age1q"), "", &mixed] {
+        let error = text.parse::<crate::backup::encryption::Recipients>().unwrap_err();
+        assert!(!error.contains(&secret[..30]), "{error}");
     }
 }

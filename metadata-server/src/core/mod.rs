@@ -323,6 +323,16 @@ impl<D: Disk, T> Core<D, T> {
         }
     }
 
+    /// The peer of a connection has said which authorities it uses; without a connection, this server.
+    pub fn handle_trust(&mut self, client: Option<ClientId>, trust: protocol::identity::TrustState) {
+        match client {
+            Some(client) => {
+                _ = self.replica.clients.entry(client).and_modify(|client| client.trust = Some(trust))
+            }
+            None => self.replica.trust = trust,
+        }
+    }
+
     /// A connection ended. What it asked for goes on; the answers may be thrown away.
     pub fn handle_disconnected(&mut self, client: ClientId) {
         let Some(gone) = self.replica.clients.remove(&client) else { return };
@@ -425,6 +435,7 @@ impl<D: Disk, T> Core<D, T> {
 
     /// The role changed. On `Leading` everything in the log was applied. Unanswered rounds are void.
     pub fn handle_role_changed(&mut self, role: Role, now: Now) {
+        self.replica.forget_ticket_key();
         self.change_role(role, now);
     }
 

@@ -5,7 +5,7 @@ use super::outbox::Message;
 use super::{ClientId, Replica};
 use crate::state::Disk;
 use protocol::access::Scope;
-use protocol::identity::PeerIdentity;
+use protocol::identity::{PeerIdentity, TrustState};
 use protocol::meta::{MetaError, MetaReply};
 use protocol::version::{self, Version};
 use protocol::{DataServerId, SessionId};
@@ -29,6 +29,8 @@ pub(crate) struct Client {
     pub(crate) makes_calls: bool,
     /// What it has announced.
     pub(crate) version: Option<Version>,
+    /// The last state of its authorities that it has told.
+    pub(crate) trust: Option<TrustState>,
     /// Requests that its certificate does not allow.
     pub(crate) refused: Cell<u64>,
 }
@@ -44,6 +46,7 @@ impl Client {
             prefers_map_changes: false,
             makes_calls: false,
             version: None,
+            trust: None,
             refused: Cell::new(0),
         }
     }

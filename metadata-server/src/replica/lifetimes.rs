@@ -11,6 +11,8 @@ const NAMED_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct Lifetimes {
     pub(crate) authority: Option<i64>,
+    /// This server still trusts its predecessor.
+    pub(crate) is_rotating: bool,
     /// By the names of their certificates.
     pub(crate) servers: BTreeMap<String, i64>,
 }
@@ -38,7 +40,7 @@ impl Lifetimes {
         servers.sort_unstable();
         let authority = authority.map(|end| {
             format!(
-                "the certificate of the cluster's authority {}; it cannot be replaced",
+                "the certificate of the cluster's authority {}; replace it with 'zabfs cert rotate-ca'",
                 describe(end, now)
             )
         });
@@ -51,7 +53,10 @@ impl Lifetimes {
                 describe(*end, now)
             )
         });
-        authority.into_iter().chain(named).chain(more).collect()
+        let rotation = self.is_rotating.then(|| {
+            "the old authority is still trusted: 'zabfs cert rotate-ca' finishes its rotation".to_owned()
+        });
+        rotation.into_iter().chain(authority).chain(named).chain(more).collect()
     }
 }
 
@@ -64,7 +69,7 @@ mod tests {
     #[test]
     fn warnings_begin_ninety_days_before_the_end_and_name_the_earliest() {
         let servers = (0..10).map(|number| (format!("data-{number}"), (109 - number) * DAY)).collect();
-        let lifetimes = Lifetimes { authority: Some(200 * DAY), servers };
+        let lifetimes = Lifetimes { authority: Some(200 * DAY), is_rotating: false, servers };
         assert_eq!([9, 10, 19, 110].map(|day| lifetimes.count_ending(day * DAY)), [0, 1, 10, 11]);
         let warnings = lifetimes.warnings(110 * DAY + 1);
         assert!(warnings[0].contains("authority expires within 90 days"), "{warnings:?}");

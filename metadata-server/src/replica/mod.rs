@@ -129,6 +129,8 @@ pub(crate) struct Replica<D: ?Sized> {
     turn_began: u64,
     /// The key of the committed secret, once there is one: it never changes then.
     tickets: Option<TicketKey>,
+    /// This server's authorities.
+    pub(crate) trust: protocol::identity::TrustState,
     is_failed: bool,
     outbox: VecDeque<Message>,
     /// The number of the last calls to data servers.
@@ -179,6 +181,7 @@ impl<D: Disk> Replica<D> {
             read_failure: Cell::new(None),
             turn_began: 0,
             tickets: None,
+            trust: Default::default(),
             is_failed: false,
             outbox: VecDeque::new(),
             data_calls: 0,
@@ -230,6 +233,11 @@ impl<D: Disk + ?Sized> Replica<D> {
             self.tickets = self.stored(secret)?.map(TicketKey::new);
         }
         Ok(self.tickets.as_ref())
+    }
+
+    /// The secret may have been replaced.
+    pub(crate) fn forget_ticket_key(&mut self) {
+        self.tickets = None;
     }
 
     /// The key that [`Self::ticket_key`] has loaded.

@@ -1,11 +1,13 @@
 //! The leader serves access control: joins, tokens, revocation and eviction. Signing is the driver's job.
 
 mod prep;
+mod rotation;
 mod rows;
 
 pub(crate) use prep::{
     POOL_GROWN, Servers, forget_tokens, grow_pool, required_authority, set_revoked, take_number,
 };
+pub(crate) use rotation::{left_behind, record_issuer, replace_authority};
 pub(crate) use rows::{
     AuthorityRow, TokenRow, authority, authority_key, holder_key, holders_on, is_revoked, revocations,
     token_key,
@@ -33,7 +35,11 @@ fn done((): ()) -> Step {
 
 pub(crate) fn begin_access(cx: &mut Context<'_>, client: ClientId, request: Request) -> Flow {
     let is_admin = cx.replica.clients.get(&client).is_some_and(|client| client.peer.role == Role::Admin);
-    if !is_admin && !matches!(&request, Request::Fleet(request) if machines::is_for_machines(request)) {
+    let is_for_machines = match &request {
+        Request::Fleet(request) => machines::is_for_machines(request),
+        other => *other == Request::Rotation(protocol::access::rotation::Request::Trust),
+    };
+    if !is_admin && !is_for_machines {
         cx.replica.refused.set(cx.replica.refused.get() + 1);
         return Err(MetaError::Refused(
             "only administrators manage tokens, certificates and sessions".into(),
@@ -45,6 +51,7 @@ pub(crate) fn begin_access(cx: &mut Context<'_>, client: ClientId, request: Requ
     check_not_revoked(cx.replica, client)?;
     match request {
         Request::Fleet(request) => machines::begin_fleet(cx, client, request),
+        Request::Rotation(request) => rotation::begin_rotation(cx, request),
         Request::Enable(enabling) => cx.change(|txn| enable_joining(txn, &enabling), done),
         Request::CreateToken(hash, terms) => {
             tracing::info!("an administrator creates the token {}: {terms:?}", hash.id());

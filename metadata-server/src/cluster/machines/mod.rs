@@ -15,7 +15,7 @@ pub(crate) use membership::{change_metadata_servers, metadata_members, not_leade
 pub(crate) use prep::{
     certificates_of, record_events, record_issued, rejoin, require_fleet, schedule_backups,
 };
-pub(crate) use rows::{journal, metadata_hosts, reserved, restored_at};
+pub(crate) use rows::{expiry, journal, metadata_hosts, reserved, restored_at};
 pub(crate) use shutdown::{Shutdown, end_shutdown};
 pub(crate) use stopping::{Stopping, is_stop_planned, shutdown_warnings};
 

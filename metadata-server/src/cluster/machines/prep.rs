@@ -67,6 +67,7 @@ pub(super) fn check_in(txn: &mut dyn Transaction, certificate: &Certificate) -> 
         adopt_certificate(txn, holder)?;
     }
     let key = txn.load::<Dates>(&dates_key(&holder.name))?.and_then(|dates| dates.key);
+    access::record_issuer(txn, &holder.name, certificate.issuer)?;
     record_dates(txn, holder, Dates { expires: certificate.expires, key })
 }
 
@@ -139,8 +140,8 @@ pub(super) fn reserve_certificate(
     record_issued(txn, &holder, key)
 }
 
-/// Lets a machine have its verified certificates renewed. The token was [judged](TokenRow::judge) valid, and must allow as
-/// much as they do.
+/// Lets a machine have its certificates renewed. They are verified, unless the request has new keys. The token was
+/// [judged](TokenRow::judge) valid, and must allow as much as they do.
 pub(crate) fn rejoin(
     txn: &mut dyn Transaction,
     request: &JoinRequest,
@@ -150,8 +151,13 @@ pub(crate) fn rejoin(
     require_fleet(txn)?;
     let terms = &token.terms;
     let allows = |role: Role| terms.roles.contains(&role);
+    let mut holders = Vec::new();
     for certificate in certificates {
-        let holder = &certificate.holder;
+        let mut renewed = certificate.clone();
+        if request.has_keys() {
+            renewed.holder = access::left_behind(txn, &certificate.holder.name)?;
+        }
+        let holder = &renewed.holder;
         if access::is_revoked(txn.draft(), &holder.name)? {
             return refused(format!("{}; run 'zabfs leave', and join anew", revoked_message(&holder.name)));
         }
@@ -166,11 +172,11 @@ pub(crate) fn rejoin(
         if !is_allowed {
             return refused(format!("the token allows less than the certificate '{}'", holder.name));
         }
-        let mut renewed = certificate.clone();
-        renewed.expires = txn.time().seconds + holder.lifetime_s.cast_signed();
+        // Only a connection shows which authority a holder has.
+        (renewed.expires, renewed.issuer) = (txn.time().seconds + holder.lifetime_s.cast_signed(), 0);
         check_in(txn, &renewed)?;
+        holders.push(renewed.holder);
     }
-    let holders: Vec<Holder> = certificates.iter().map(|one| one.holder.clone()).collect();
     token.joined.push((request.digest(), holders.iter().map(|holder| holder.name.clone()).collect()));
     txn.put(token_key(&request.secret.hash()), encode(&token));
     Ok(holders)

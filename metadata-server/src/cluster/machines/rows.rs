@@ -105,6 +105,11 @@ pub(crate) fn reserved(state: &dyn View, asker: &str, key: &[u8]) -> Result<Opti
     Ok(None)
 }
 
+/// When a certificate ends, as far as its holder has told.
+pub(crate) fn expiry(state: &dyn View, name: &str) -> Result<Option<i64>> {
+    Ok(load::<Dates>(state, &dates_key(name))?.map(|dates| dates.expires))
+}
+
 pub(super) fn expiry_page(state: &dyn View, after: Option<&str>) -> Result<Vec<(String, i64)>> {
     let (from, mut page) = ([dates_key(after.unwrap_or_default()), vec![0]].concat(), Vec::new());
     for (row, _) in state.scan(&from, &[key::DATES + 1], PAGE_MAX)? {

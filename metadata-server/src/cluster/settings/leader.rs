@@ -7,7 +7,7 @@ use protocol::call::Reply;
 use protocol::meta::{MetaError, MetaReply};
 
 /// Longest name or value, in bytes. Refusals quote them.
-const TEXT_BYTES_MAX: usize = 1024;
+const TEXT_BYTES_MAX: usize = 8192;
 
 pub(crate) fn read_settings(cx: &mut Context<'_>, client: ClientId) -> Flow {
     cx.replica.session(client)?;
