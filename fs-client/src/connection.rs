@@ -48,6 +48,7 @@ pub(crate) struct Connection {
     pub(crate) root: InodeId,
     /// The certificate allows no changes.
     pub(crate) read_only: bool,
+    _renewal: Option<crate::renewal::Renewal>,
 }
 
 impl Connection {
@@ -68,12 +69,15 @@ impl Connection {
             )));
         }
         let endpoint = bind(&config.addresses, identity)?.with_resolver(resolver);
+        let servers = config.addresses.clone();
         let data = open(&endpoint, config).await.map_err(RunError::Cluster)?;
         let root = usable_root(data.meta(), subtree, endpoint.identity().scope().subtree.is_some()).await;
         if root.is_err() {
             data.meta().close(CLOSE_TIMEOUT).await;
         }
-        Ok(Self { endpoint, data, root: root?, read_only: me.limits.read_only })
+        let root = root?;
+        let _renewal = crate::renewal::Renewal::start(&endpoint, servers).await;
+        Ok(Self { endpoint, data, root, read_only: me.limits.read_only, _renewal })
     }
 
     /// The id of the cluster.

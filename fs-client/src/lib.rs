@@ -40,6 +40,7 @@ pub mod mount_options;
 mod net;
 mod os;
 pub mod remount;
+mod renewal;
 #[doc(hidden)]
 pub mod rescue;
 mod self_calls;

@@ -31,7 +31,7 @@ pub async fn ask_server(
 ) -> Result<Result<Reply, MetaError>, String> {
     let connection =
         endpoint.connect(address, Expect::role(Role::Metadata)).await.map_err(|error| error.to_string())?;
-    if matches!(request, Request::Fleet(request) if connection.version() < request.since()) {
+    if connection.version() < request.since() {
         let why = format!(
             "the metadata server at {address} is too old for this; upgrade it, and run 'zabfs upgrade finish'"
         );

@@ -33,7 +33,7 @@ impl Leader {
     pub async fn map(&mut self, patience: Duration) -> Result<ClusterMap, String> {
         match self.call(&MetaRequest::SubscribeMap { known: MapEpoch(0) }, patience).await? {
             Ok(MetaReply::Map(map)) => Ok(map),
-            Ok(_) => Ok(ClusterMap::default()),
+            Ok(_) => Err("the leader gave an answer of the wrong kind; compare versions".into()),
             Err(error) => Err(error.to_string()),
         }
     }
