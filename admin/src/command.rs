@@ -1,5 +1,6 @@
 //! The commands, and the procedure of each.
 
+use crate::authority;
 use crate::client::Client;
 use crate::cluster::{drain, maintenance, membership, retirement, shutdown};
 use crate::env::Env;
@@ -9,6 +10,7 @@ use crate::machine::{address, disks, leave, rebuild, restore, setup};
 use crate::plan::{Facts, Plan, Procedure};
 use crate::runner::Runner;
 use futures_util::future::LocalBoxFuture;
+use metadata_server::backup::encryption::Keys;
 use protocol::DataServerId;
 use protocol::access::Token;
 use protocol::identity::Role;
@@ -40,11 +42,18 @@ pub enum Command {
     /// `zabfs machine rebuild`
     Rebuild,
     /// `zabfs machine restore`
-    Restore { site: Site, source: Source, lost: Vec<String>, force: bool },
+    Restore { site: Site, source: Source, lost: Vec<String>, force: bool, keys: Keys },
     /// `zabfs machine restore --follow`
     Follow { host: Option<Host>, force: bool },
     /// `zabfs machine restore --cancel`
     CancelFollow,
+    /// `zabfs cert rotate-ca`. Its target may also be the directory of `zabfs init`.
+    RotateAuthority {
+        site: Option<PathBuf>,
+        compromised: bool,
+        without: Vec<String>,
+        timeout: Option<Duration>,
+    },
     /// `zabfs machine remove`; this and the following need only a [`Target::Cluster`].
     RemoveMachine { name: String },
     /// `zabfs data drain`
@@ -152,10 +161,27 @@ impl Command {
             Self::RemoveDisk { disk } => disks::remove::begin(facts, disk),
             Self::SetAddress { address, server } => address::begin(facts, address, *server),
             Self::Rebuild => rebuild::begin(facts),
-            Self::Restore { site, source, lost, force } => {
+            Self::Restore { site, source, lost, force, keys } => {
                 let (site, source) = (site.clone(), source.clone());
                 let lost = lost.iter().map(|name| name.trim().to_owned()).collect();
-                restore::begin(facts, restore::Flags { site, source, lost, force: *force }, mode)
+                restore::begin(
+                    facts,
+                    restore::Flags { site, source, lost, force: *force, keys: keys.clone() },
+                    mode,
+                )
+            }
+            Self::RotateAuthority { site, compromised, without, timeout } => {
+                let without = without
+                    .iter()
+                    .map(|name| name.trim().to_owned())
+                    .filter(|name| !name.is_empty())
+                    .collect();
+                authority::begin(
+                    facts,
+                    authority::Flags { site: site.clone(), without, timeout: *timeout },
+                    *compromised,
+                    mode,
+                )
             }
             Self::Follow { host, force } => restore::follower::begin(facts, host.clone(), *force),
             Self::CancelFollow => restore::follower::begin_cancel(facts),

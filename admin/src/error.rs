@@ -16,7 +16,7 @@ pub enum ErrorKind {
     Rejected,
     /// Something is in use, and may be free soon.
     Busy,
-    /// A restored cluster runs, but lacks data or is outranked.
+    /// A restored cluster runs, but lacks data or is outranked; or a rotation still waits for holders.
     Incomplete,
     /// Any other failure.
     Failed,

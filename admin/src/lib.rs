@@ -1,11 +1,11 @@
-//! Operator procedures: setting machines up, changing their disks, removing them, and restoring a cluster.
+//! Operator procedures: setting machines up, changing their disks, removing them, restoring a cluster, and replacing its authority.
 //!
 //! [`run`] carries out a [`Command`]. After any interruption the same command goes on where it was.
 //!
 //! | module | what |
 //! |---|---|
 //! | `command` | the commands, and the procedure of each |
-//! | `machine`, `cluster` | the procedures; pure |
+//! | `machine`, `cluster`, `authority` | the procedures; pure |
 //! | `plan` | what a procedure can observe and order |
 //! | `runner`, `journal` | the one loop that observes, acts and waits; its record of unfinished procedures |
 //! | `client` | one typed method per request |
@@ -17,6 +17,7 @@
 #[macro_use]
 mod error;
 
+mod authority;
 mod client;
 mod cluster;
 mod command;

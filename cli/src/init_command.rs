@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::access_command::{ClusterCertCommand, ScopeFlags};
+use crate::access_command::{ClusterCertCommand, RotateCommand, ScopeFlags};
 use crate::cluster_file::{ClusterFile, ServerEntry};
 use crate::flag_values;
 use anyhow::{Context, bail};
@@ -70,6 +70,8 @@ pub(crate) struct InitCommand {
 pub(crate) enum CertCommand {
     /// Issue a certificate, or renew one under the same role, number and name
     Issue(IssueCommand),
+    /// Replace the cluster's certificate authority, while the cluster serves
+    RotateCa(RotateCommand),
     #[command(flatten)]
     Cluster(ClusterCertCommand),
 }
@@ -200,6 +202,7 @@ impl CertCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             CertCommand::Issue(issue) => issue.run(),
+            CertCommand::RotateCa(rotation) => rotation.run(),
             CertCommand::Cluster(command) => command.run(),
         }
     }

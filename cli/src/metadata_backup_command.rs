@@ -7,7 +7,8 @@ use crate::{output_path, runtime};
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use metadata_server::backup::BackupError;
-use metadata_server::backup::format::{Summary, verify};
+use metadata_server::backup::encryption::{BackupFile, Keys, Recipients};
+use metadata_server::backup::format::Summary;
 use metadata_server::backup::restore::{Home, Restore};
 use metadata_server::backup::succession::Succession;
 use protocol::history::Memory;
@@ -36,6 +37,22 @@ pub(crate) struct BackupCommand {
     /// metadata servers is lost for good
     #[arg(long, value_name = "SERVERDIR", conflicts_with = "verify")]
     from: Option<PathBuf>,
+    /// Encrypt it to these public keys from age-keygen, or 'off' [default: the setting metadata_backup_recipient; off with --from]
+    #[arg(long, value_name = "KEYS", conflicts_with = "verify")]
+    recipient: Option<String>,
+    /// With --verify: also decrypt it, with the private key in this file
+    #[arg(long, value_name = "FILE", requires = "verify")]
+    key: Option<PathBuf>,
+}
+
+/// The error without its source, which its message has already.
+fn flat(error: BackupError) -> anyhow::Error {
+    anyhow!("{error}")
+}
+
+/// The keys of `--key`.
+pub(crate) fn load_keys(file: Option<&Path>) -> anyhow::Result<Keys> {
+    Ok(file.map(Keys::load).transpose().map_err(flat)?.unwrap_or_default())
 }
 
 /// Make the directories of all metadata servers from a backup; none of them may run
@@ -52,18 +69,31 @@ pub(crate) struct RestoreCommand {
     /// A data server that is gone for good, so that no placement group waits for it; may be given several times
     #[arg(long, value_name = "ID")]
     lost_data: Vec<u32>,
+    /// The file with the private key of an encrypted backup
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
 }
 
 impl BackupCommand {
     /// Runs it.
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         if self.verify {
-            let summary = verify(&self.file)?;
-            println!("{} is whole: {}", escape_path(&self.file), summary);
+            let (keys, file) = (load_keys(self.key.as_deref())?, BackupFile::open(&self.file).map_err(flat)?);
+            let is_encrypted = file.is_encrypted();
+            println!("{} is whole: {}", escape_path(&self.file), file.verify(&keys).map_err(flat)?);
+            match (is_encrypted, &self.key) {
+                (true, Some(_)) => println!("It is encrypted, and this key opens it."),
+                (true, None) => {
+                    println!("It is encrypted, so only its checksum was compared; --key tries a private key.")
+                }
+                (false, Some(_)) => bail!("it is not encrypted"),
+                (false, None) => {}
+            }
             return Ok(());
         }
-        let summary = self.write()?;
-        let message = format!("{} is written: {}", escape_path(&self.file), summary);
+        let (summary, is_encrypted) = self.write()?;
+        let how = if is_encrypted { ", encrypted" } else { "" };
+        let message = format!("{} is written: {summary}{how}", escape_path(&self.file));
         if output_path::is_stdout(&self.file) {
             eprintln!("{message}")
         } else {
@@ -72,7 +102,8 @@ impl BackupCommand {
         Ok(())
     }
 
-    fn write(&self) -> anyhow::Result<Summary> {
+    /// Also returns whether it is encrypted.
+    fn write(&self) -> anyhow::Result<(Summary, bool)> {
         if self.file.exists() && !self.force && !output_path::is_stdout(&self.file) {
             bail!("{} is there already; --force replaces it", self.file.display());
         }
@@ -82,17 +113,21 @@ impl BackupCommand {
         self.write_to(&self.file, self.force)
     }
 
-    fn write_to(&self, file: &Path, replaces: bool) -> anyhow::Result<Summary> {
-        match &self.from {
-            Some(dir) => Ok(admin::salvage(dir, file, replaces)?),
+    fn write_to(&self, file: &Path, replaces: bool) -> anyhow::Result<(Summary, bool)> {
+        // The parser of the flags would quote a private key that is given by mistake.
+        let recipients = self.recipient.as_deref().map(str::parse::<Recipients>).transpose();
+        let recipients = recipients.map_err(|why| anyhow!("cannot use --recipient: {why}"))?;
+        let summary = match &self.from {
+            Some(dir) => admin::salvage(dir, file, replaces, &recipients.unwrap_or_default())?,
             None => runtime::block_on_local(async {
-                Ok(Admin::new(&self.client)?.back_up(file, replaces).await?)
-            }),
-        }
+                Ok(Admin::new(&self.client)?.back_up(file, replaces, recipients.as_ref()).await?)
+            })?,
+        };
+        Ok((summary, BackupFile::open(file)?.is_encrypted()))
     }
 
     /// Nothing is sent before all of it is verified in a temporary file.
-    fn stream(&self) -> anyhow::Result<Summary> {
+    fn stream(&self) -> anyhow::Result<(Summary, bool)> {
         let dir = tempfile::tempdir().context("cannot make a temporary directory; set TMPDIR")?;
         let whole = dir.path().join("backup");
         let summary = self.write_to(&whole, true)?;
@@ -135,7 +170,7 @@ impl RestoreCommand {
             .map(|entry| Memory::open(&entry.path().join("tls"), cluster).get())
             .max()
             .unwrap_or_default();
-        succession.reprieve_s = Succession::REPRIEVE_S;
+        (succession.reprieve_s, succession.keys) = (Succession::REPRIEVE_S, load_keys(self.key.as_deref())?);
         let made = restore.run_as(succession).map_err(|error| match error {
             BackupError::NotEmpty { .. } => anyhow!("{error}"),
             error => anyhow!("{error}; nothing was restored"),

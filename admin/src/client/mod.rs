@@ -8,6 +8,7 @@ pub(crate) use procedures::Order;
 use crate::env::{Clock, Link, Output, Reach, Request};
 use crate::error::{Error, Result};
 use crate::health::Health;
+use metadata_server::backup::encryption::Recipients;
 use metadata_server::backup::format::Summary;
 use protocol::access::{AccessRefusals, AuthorityPem, Enabling, Holder, Token, TokenInfo, TokenTerms};
 use protocol::map::ClusterMap;
@@ -229,8 +230,19 @@ impl Client {
     }
 
     /// Writes a verified backup of the metadata, and closes the endpoint. An existing `file` is kept unless it `replaces` that.
-    pub async fn back_up(&self, file: &Path, replaces: bool) -> Result<Summary> {
-        self.back_up_to(Output { file, replaces, left_free: 0 }).await
+    /// Without `recipients`, it is encrypted as the cluster's settings say.
+    pub async fn back_up(
+        &self,
+        file: &Path,
+        replaces: bool,
+        recipients: Option<&Recipients>,
+    ) -> Result<Summary> {
+        self.back_up_to(Output { file, replaces, left_free: 0, recipients }).await
+    }
+
+    /// The cluster's settings.
+    pub async fn settings(&self) -> Result<protocol::settings::Values> {
+        Ok(self.orders().await?.settings)
     }
 
     /// All certificates that the cluster knows.
@@ -257,6 +269,16 @@ impl Client {
             all.extend(page);
         }
         all
+    }
+
+    /// The certificates of joined machines that a finished rotation has locked out, as far as the leader tells.
+    pub async fn locked_out(&self) -> std::collections::BTreeSet<String> {
+        let Ok(Some(trust)) = self.trust().await else { return Default::default() };
+        // The leader lists certificates only for a goal with two authorities.
+        let mut goal = trust.goal();
+        (goal.issuer, goal.oldest) = (goal.oldest, 0);
+        let behind = self.behind(goal, Vec::new(), Some(String::new())).await.unwrap_or_default();
+        behind.into_iter().map(|laggard| laggard.name).collect()
     }
 
     /// Revokes a certificate, or those of a machine, and returns their names. With `unlisted`, the cluster need not know it.

@@ -7,14 +7,16 @@ use futures_util::StreamExt as _;
 use futures_util::future::{join_all, select_ok};
 use futures_util::stream::FuturesUnordered;
 use metadata_server::backup::format::Summary;
-use protocol::access::{Enabling, Holder};
+use protocol::access::rotation::{self, Laggard};
+use protocol::access::{AuthorityPem, Enabling, Holder};
 use protocol::fleet::{self, Adoption, Shutdown, StoreState};
 use protocol::history::{Mark, Standing};
-use protocol::identity::{PeerIdentity, Role};
+use protocol::identity::{PeerIdentity, Role, Trust, TrustState};
 use protocol::meta::{
     ClientInfo, ClusterStatus, DiskRoom, MetaReply, MetaRequest, MetadataChange, MetadataServers,
 };
 use protocol::monitor::{self, Overview, Query};
+use protocol::ticket::TicketSecret;
 use protocol::{DataServerId, access};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -51,6 +53,10 @@ pub(crate) enum Order {
     Configure(&'static str, &'static str),
     BackedUp,
     CancelStop,
+    /// Stores the successor of the authority.
+    BeginRotation(AuthorityPem),
+    /// Drops the predecessor of the authority with this number.
+    FinishRotation(u32),
 }
 
 impl Client {
@@ -73,6 +79,10 @@ impl Client {
             Order::Configure(name, value) => {
                 return self.ask(Request::Configure(name, value)).await.map(drop);
             }
+            Order::BeginRotation(pem) => return self.rotation(rotation::Request::Begin(pem)).await.map(drop),
+            Order::FinishRotation(number) => {
+                return self.rotation(rotation::Request::Finish(number)).await.map(drop);
+            }
             Order::TakeOut(server) => fleet::Request::TakeOut(server),
             Order::Retire(server) => fleet::Request::Retire(server),
             Order::Retired(server, present) => fleet::Request::Retired { server, present },
@@ -84,6 +94,45 @@ impl Client {
             Order::CancelStop => fleet::Request::Stop(Shutdown::Cancelled),
         };
         self.fleet(request).await.map(drop)
+    }
+
+    async fn rotation(&self, request: rotation::Request) -> Result<rotation::Reply> {
+        reply!(self.access(access::Request::Rotation(request)).await?, access::Reply::Rotation(reply) => reply)
+    }
+
+    /// The cluster's `ca.pem`, if it stores its authority.
+    pub(crate) async fn trust(&self) -> Result<Option<Trust>> {
+        let pem = reply!(self.rotation(rotation::Request::Trust).await?, rotation::Reply::Trust(pem) => pem)?;
+        Ok(pem.as_deref().map(Trust::from_pem).transpose()?)
+    }
+
+    /// The holders that have not reached `goal`. With `after`, only the certificates of joined machines from that name on.
+    pub(crate) async fn behind(
+        &self,
+        goal: TrustState,
+        without: Vec<String>,
+        mut after: Option<String>,
+    ) -> Result<Vec<Laggard>> {
+        let mut all = Vec::new();
+        loop {
+            let reply =
+                self.rotation(rotation::Request::Behind { goal, without: without.clone(), after }).await?;
+            let (page, next) = reply!(reply, rotation::Reply::Behind(page, next) => (page, next))?;
+            all.extend(page);
+            if next.is_none() {
+                return Ok(all);
+            }
+            after = next;
+        }
+    }
+
+    /// Replaces the secrets that a thief has. Returns the names of the S3 access keys.
+    pub(crate) async fn recover(
+        &self,
+        authority: Option<AuthorityPem>,
+        tickets: TicketSecret,
+    ) -> Result<Vec<String>> {
+        reply!(self.rotation(rotation::Request::Recover { authority, tickets }).await?, rotation::Reply::AccessKeys(names) => names)
     }
 
     /// The members as the first server to answer knows them.

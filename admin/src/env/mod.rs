@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::event::Operator;
 use futures_util::future::LocalBoxFuture;
+use metadata_server::backup::encryption::{Keys, Recipients};
 use metadata_server::backup::inventory::Inventory;
 use metadata_server::backup::restore::{Restore, Restored};
 use metadata_server::backup::succession::Succession;
@@ -220,11 +221,14 @@ pub(crate) struct Output<'a> {
     pub(crate) replaces: bool,
     /// The backup is given up rather than leave fewer bytes on the disk.
     pub(crate) left_free: u64,
+    /// Instead of those in the cluster's settings.
+    pub(crate) recipients: Option<&'a Recipients>,
 }
 
 /// Backup files, and the directories of stopped metadata servers.
 pub(crate) trait Metadata {
-    fn inventory(&self, backup: &Path) -> Result<Inventory>;
+    fn inventory(&self, backup: &Path, keys: &Keys) -> Result<Inventory>;
+    fn is_encrypted(&self, backup: &Path) -> bool;
     /// The generation in a backup's head; `None` if that cannot be read.
     fn generation(&self, backup: &Path) -> Option<u64>;
     /// Reads a whole backup, and describes its damage.

@@ -162,8 +162,13 @@ impl Link for Endpoint {
     fn back_up<'a>(&'a self, servers: &'a [SocketAddr], output: Output<'a>) -> Pending<'a, Summary> {
         Box::pin(async move {
             let rows = BackupRows::begin(self, servers, SEARCH_TIMEOUT).await;
-            super::metadata::receive(self, rows.map_err(|why| Error::new(ErrorKind::Busy, why))?, output)
-                .await
+            super::metadata::receive(
+                self,
+                servers,
+                rows.map_err(|why| Error::new(ErrorKind::Busy, why))?,
+                output,
+            )
+            .await
         })
     }
 }

@@ -60,13 +60,18 @@ pub(crate) fn spare_key(machine: &Machine, role: Role) -> PathBuf {
     machine.dir.join(format!("new-{role}.key"))
 }
 
+/// The `ca.pem` for a further certificate of this machine.
+pub(crate) fn own_trust(facts: &Facts) -> Plan<&str> {
+    let Some(first) = facts.identity_dirs()?.first() else { fail!("this machine has no certificate") };
+    Ok(&facts.credentials(first)?.authority)
+}
+
 /// Gets a further certificate for the [spare key](spare_key). The caller installs it, and then deletes that key.
 pub(crate) fn enroll(facts: &Facts, role: Role) -> Plan<(&Holder, Credentials)> {
     let key = Key::at(facts, &spare_key(facts.machine()?, role))?;
     facts.cluster().order(Order::Reserve(role, key.public.clone()))?;
     let (holder, certificate) = facts.cluster().signed(key.public)?;
-    let Some(first) = facts.identity_dirs()?.first() else { fail!("this machine has no certificate") };
-    let authority = facts.credentials(first)?.authority.clone();
+    let authority = own_trust(facts)?.to_owned();
     Ok((holder, Credentials { authority, certificate: certificate.clone(), key: key.pem.to_owned() }))
 }
 

@@ -96,6 +96,19 @@ impl LocalMachine {
         })
     }
 
+    /// Its scheduled backups that are not encrypted.
+    pub fn clear_backups(&self) -> LocalBoxFuture<'_, Result<Vec<PathBuf>, Error>> {
+        self.drive(|facts| {
+            let mut found = std::collections::BTreeSet::new();
+            for shelf in upkeep::backups::Shelf::all(facts)? {
+                for (_, file) in shelf.list(facts)? {
+                    found.extend((!facts.is_encrypted(&file)?).then_some(file));
+                }
+            }
+            Ok(Vec::from_iter(found))
+        })
+    }
+
     /// Warns of each of its stores that the cluster has given up, and may need.
     pub fn warn_of_needed_stores(&self) -> LocalBoxFuture<'_, Result<(), Error>> {
         self.drive(|facts| {

@@ -10,7 +10,7 @@ use metadata_server::backup::restore::{Restore, Restored};
 use metadata_server::backup::succession::Succession;
 use protocol::access::{AuthorityPem, Holder};
 use protocol::history::{self, Mark};
-use protocol::identity::{Authority, ClusterId, PendingKey};
+use protocol::identity::{Authority, ClusterId, PeerIdentity, PendingKey, Trust};
 use protocol::text::escape_path;
 use protocol::transport::HostPort;
 use std::io;
@@ -71,13 +71,63 @@ pub(crate) fn create_key(path: &Path) -> Action {
     })
 }
 
-/// Writes the authority of a new cluster. Its certificate comes last, since it marks the directory as complete.
+/// The certificate comes last, since it marks the directory as complete.
+fn store_authority(env: &Env, dir: &Path, pem: &AuthorityPem) -> Result {
+    env.host.create_dirs(dir, SECRET_DIR)?;
+    env.host.replace(&dir.join("ca.key"), &pem.key, SECRET)?;
+    env.host.replace(&dir.join("ca.pem"), &pem.certificate, PUBLIC)
+}
+
+/// Writes the authority of a new cluster.
 pub(crate) fn create_authority(dir: &Path) -> Action {
-    on_path("create authority", dir, |env, dir| {
-        let pem = env.host.generate_authority()?;
-        env.host.create_dirs(dir, SECRET_DIR)?;
-        env.host.replace(&dir.join("ca.key"), &pem.key, SECRET)?;
-        env.host.replace(&dir.join("ca.pem"), &pem.certificate, PUBLIC)
+    on_path("create authority", dir, |env, dir| store_authority(env, dir, &env.host.generate_authority()?))
+}
+
+pub(crate) fn write_authority(dir: &Path, pem: &AuthorityPem) -> Action {
+    let (dir, pem) = (dir.to_owned(), pem.clone());
+    Action::keyed(format!("write authority {dir:?} {}", pem.certificate), async move |env| {
+        store_authority(env, &dir, &pem)
+    })
+}
+
+/// Makes a further authority, which its `predecessor` cross-signs. Nothing is written.
+pub(crate) fn generate_authority(
+    cluster: ClusterId,
+    number: u32,
+    predecessor: Option<&AuthorityPem>,
+) -> Action<AuthorityPem> {
+    let predecessor = predecessor.cloned();
+    Action::keyed("generate authority".into(), async move |env| {
+        let key = env.host.generate_key()?;
+        let made = match predecessor {
+            Some(old) => Authority::import(&old)?.successor(number, &key),
+            None => Authority::replacement(cluster, number, &key),
+        };
+        Ok(made?.export())
+    })
+}
+
+/// Has an authority sign what the certificate in an identity directory says, with `rekeys` for a new key.
+pub(crate) fn reissue(tls: &Path, authority: &AuthorityPem, rekeys: bool) -> Action {
+    let (tls, authority) = (tls.to_owned(), authority.clone());
+    Action::keyed(format!("reissue {tls:?} {}", authority.certificate), async move |env| {
+        let _turn = env.host.lock(&tls, true)?;
+        let old = env.host.credentials(&tls)?;
+        let key = if rekeys { env.host.generate_key()? } else { old.key };
+        let public = PendingKey::from_pem(&key)?.public();
+        let certificate = Authority::import(&authority)?
+            .reissue(&PeerIdentity::der_of(&old.certificate)?, Some(&public))?;
+        env.host.install(&tls, &Credentials { authority: authority.certificate, certificate, key })
+    })
+}
+
+/// Replaces the `ca.pem` of an identity directory, if this one is later.
+pub(crate) fn trust(tls: &Path, trust: &Trust) -> Action {
+    let (tls, trust) = (tls.to_owned(), trust.clone());
+    Action::keyed(format!("trust {tls:?} {}", trust.pem()), async move |env| {
+        let _turn = env.host.lock(&tls, true)?;
+        let is_later = env.host.credentials(&tls)?.identity()?.accepts(&trust);
+        if is_later { env.host.replace(&tls.join("ca.pem"), trust.pem(), 0o644) } else { Ok(()) }
     })
 }
 
@@ -102,7 +152,7 @@ pub(crate) fn install(tls: &Path, credentials: Credentials) -> Action {
 pub(crate) fn renew(tls: &Path, certificate: String) -> Action {
     let tls = tls.to_owned();
     Action::keyed(format!("renew {tls:?}"), async move |env| {
-        let _turn = env.host.lock(&env.dir, true)?;
+        let _turn = env.host.lock(&tls, true)?;
         env.host.credentials(&tls)?.identity()?.check_renewal(&certificate)?;
         env.host.replace(&tls.join("cert.pem"), &certificate, 0o644)
     })

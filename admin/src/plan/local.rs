@@ -6,6 +6,7 @@ use crate::error::{Context as _, Result};
 use crate::journal::{self, Entry};
 use crate::machine::cluster_file::ClusterFile;
 use crate::machine::state::{CLUSTER_FILE, MACHINE_FILE, Machine, SETTINGS_FILE, Server};
+use metadata_server::backup::encryption::Keys;
 use metadata_server::backup::inventory::Inventory;
 use protocol::history::{self, Mark};
 use protocol::identity::{Identity, PeerIdentity};
@@ -223,9 +224,11 @@ impl Facts {
     }
 
     /// Reads a whole backup, once in a run.
-    pub(crate) fn inventory(&self, backup: &Path) -> Plan<&Inventory> {
+    pub(crate) fn inventory(&self, backup: &Path, keys: &Keys) -> Plan<&Inventory> {
         self.observe_once(
-            Action::new("inventory", backup.to_owned(), async |env, file| env.metadata.inventory(&file)),
+            Action::new("inventory", (backup.to_owned(), keys.clone()), async |env, (file, keys)| {
+                env.metadata.inventory(&file, &keys)
+            }),
             Span::Run,
         )
     }
@@ -240,6 +243,10 @@ impl Facts {
 
     pub(crate) fn generation(&self, backup: &Path) -> Plan<Option<u64>> {
         self.of_path("generation", backup, |env, file| Ok(env.metadata.generation(file))).copied()
+    }
+
+    pub(crate) fn is_encrypted(&self, backup: &Path) -> Plan<bool> {
+        self.of_path("is encrypted", backup, |env, file| Ok(env.metadata.is_encrypted(file))).copied()
     }
 
     /// Why the metadata server in `dir` must not start, if a restored cluster has revoked it.

@@ -6,13 +6,15 @@ use crate::env::{Admission, Credentials, Env, Output, Reach};
 use crate::error::{Error, Result};
 use crate::health::Health;
 use metadata_server::state::forecast::Forecast;
+use protocol::access::rotation::Laggard;
 use protocol::access::{AuthorityPem, Holder, JoinRequest, Token, TokenTerms};
 use protocol::fleet::{Adoption, Hosts, Orders, Shutdown, StoreState};
 use protocol::history::{Mark, Standing};
-use protocol::identity::{PeerIdentity, Role};
+use protocol::identity::{PeerIdentity, Role, Trust, TrustState};
 use protocol::map::ClusterMap;
 use protocol::meta::{ClientInfo, ClusterStatus, DiskRoom, MetadataChange, MetadataServers};
 use protocol::monitor::Overview;
+use protocol::ticket::TicketSecret;
 use protocol::{DataServerId, cold};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -55,7 +57,11 @@ impl Env {
             (None, Sender::Probe(credentials)) => self.connect(&credentials, route.servers.clone())?,
             (None, Sender::Directory(tls)) => self.connect(&self.host.credentials(&tls)?, None)?,
             (None, Sender::Default) => {
-                let tls = self.identity_dirs()?.next().ok_or("this machine has no certificate")?;
+                // The directory of `zabfs init` is no machine's.
+                let of_site =
+                    Some(self.dir.join("admin/tls")).filter(|tls| self.host.exists(&tls.join("cert.pem")));
+                let tls =
+                    self.identity_dirs()?.next().or(of_site).ok_or("this machine has no certificate")?;
                 self.connect(&self.host.credentials(&tls)?, None)?
             }
         };
@@ -67,7 +73,10 @@ impl Env {
 
     fn connect(&self, credentials: &Credentials, servers: Option<Vec<SocketAddr>>) -> Result<Client> {
         let listed = if servers.is_some() { Vec::new() } else { self.cluster_file()?.metadata };
-        let key = (credentials.certificate.clone(), format!("{servers:?} {listed:?}"));
+        let key = (
+            format!("{}{}", credentials.certificate, credentials.authority),
+            format!("{servers:?} {listed:?}"),
+        );
         if let Some(client) = self.clients.borrow().get(&key) {
             return Ok(client.clone());
         }
@@ -239,6 +248,37 @@ impl<'a> Remote<'a> {
         self.fact("authority", (), async |client, ()| client.authority().await)
     }
 
+    /// The cluster's `ca.pem`, if it stores its authority.
+    pub(crate) fn trust(&self) -> Plan<&'a Option<Trust>> {
+        self.fact("trust", (), async |client, ()| client.trust().await)
+    }
+
+    pub(crate) fn behind(&self, goal: TrustState, without: Vec<String>) -> Plan<&'a Vec<Laggard>> {
+        self.fact("behind", (goal, without), async |client, (goal, without)| {
+            client.behind(goal, without, None).await
+        })
+    }
+
+    /// The certificates of joined machines that are not from the issuer of `goal`.
+    pub(crate) fn unrenewed(&self, goal: TrustState) -> Plan<&'a Vec<Laggard>> {
+        self.fact("unrenewed", goal, async |client, goal| {
+            client.behind(goal, Vec::new(), Some(String::new())).await
+        })
+    }
+
+    /// Replaces the secrets that a thief has, again after each pause. Returns the names of the S3 access keys.
+    pub(crate) fn recover(
+        &self,
+        authority: Option<AuthorityPem>,
+        tickets: TicketSecret,
+    ) -> Plan<&'a Vec<String>> {
+        self.facts.attempt(self.request(
+            "recover",
+            (authority, tickets),
+            async |client, (authority, tickets)| client.recover(authority, tickets).await,
+        ))
+    }
+
     /// The members as one server knew them when the stage first asked.
     pub(crate) fn first_members(&self) -> Plan<&'a MetadataServers> {
         self.facts
@@ -338,7 +378,10 @@ impl<'a> Remote<'a> {
             let client = env.client(route)?;
             // A backup closes its link.
             env.clients.borrow_mut().clear();
-            client.back_up_to(Output { file: &file, replaces: true, left_free }).await.map(drop)
+            client
+                .back_up_to(Output { file: &file, replaces: true, left_free, recipients: None })
+                .await
+                .map(drop)
         };
         self.facts.once(Action::keyed("back up".into(), write)).copied()
     }

@@ -257,6 +257,10 @@ impl Ensemble {
         self.connections
     }
 
+    pub(super) fn tell_trust(&mut self, connection: Option<u64>, state: protocol::identity::TrustState) {
+        self.core.handle_trust(connection, state);
+    }
+
     pub(super) fn disconnect(&mut self, connection: u64) {
         self.core.handle_disconnected(connection);
     }

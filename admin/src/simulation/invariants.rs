@@ -118,10 +118,24 @@ impl World {
                     && membership.voters.get(&own.unwrap()).is_none_or(|bound| *bound == directory)
             }
             Command::Restore { .. } => {
+                let admin = self.systems[system]
+                    .disk
+                    .read(Path::new(DEFAULT_DIR).join("admin/tls/ca.pem"))
+                    .unwrap()
+                    .to_owned();
                 let ensemble = self.ensemble();
                 is_finished
+                    && ensemble.authority().is_none_or(|stored| stored.certificate == admin)
                     && ensemble.map().generation.number > 0
                     && ensemble.quorum.membership.voters.contains_key(&own.unwrap())
+            }
+            Command::RotateAuthority { .. } => {
+                let stored =
+                    protocol::identity::Trust::from_pem(&self.ensemble().authority().unwrap().certificate)
+                        .unwrap();
+                let is_current =
+                    |server| self.trust_of(server).is_some_and(|(_, state)| state == stored.goal());
+                stored.oldest() > 0 && !stored.is_rotating() && self.servers().all(is_current)
             }
             Command::Follow { .. } => {
                 following.is_none()

@@ -12,7 +12,7 @@ use protocol::access::{self, JoinRequest, Joined, Token};
 use protocol::call::{self, Reply, Response};
 use protocol::diagnosis::Diagnosis;
 use protocol::fleet::{self, Certificate};
-use protocol::identity::{Authority, Identity, PeerIdentity, Role};
+use protocol::identity::{Authority, Identity, PeerIdentity, Role, TrustState};
 use protocol::meta::{ClusterStatus, MetaError, MetaReply, MetaRequest};
 use protocol::{MetadataServerId, monitor};
 use std::net::SocketAddr;
@@ -82,7 +82,8 @@ impl Cluster for Process {
                 addresses.find_map(|server| Some((server, simulation.world.borrow().member_at(server)?.0)));
             let Some((server, number)) = found else { return Ok(None) };
             let mut sent = request.clone();
-            if !expired.is_empty() {
+            let is_renewal = !expired.is_empty() && !request.has_keys();
+            if is_renewal {
                 sent.keys = [expired.concat(), Vec::new(), Vec::new(), Vec::new()];
             }
             let certificates =
@@ -101,8 +102,9 @@ impl Cluster for Process {
                 let old = expired
                     .iter()
                     .find(|der| PeerIdentity::from_certificate(der).unwrap().name == holder.name);
-                let signed = old.map_or_else(
-                    || authority.certify(&holder, request.key(holder.role.unwrap())),
+                let first = old.map(|der| PeerIdentity::from_certificate(der).unwrap().fingerprint);
+                let signed = old.filter(|_| is_renewal).map_or_else(
+                    || authority.certify_as(&holder, request.key(holder.role.unwrap()), first),
                     |der| authority.renew(der),
                 );
                 (holder, signed.unwrap())
@@ -137,7 +139,28 @@ impl Connection {
         let Some((number, id)) = running.iter().find_map(leader).or(running.first().copied()) else {
             return Ok(None);
         };
+        let own = self.identity.trust_state();
+        let server = world
+            .servers()
+            .find(|server| server.duty.id == id && world.member_at(server.duty.listen) == Some((number, id)));
+        // A cross-certificate lets a holder of the new authority pass for one of the old.
+        let is_distrusted =
+            server.and_then(|server| world.trust_of(server)).is_some_and(|(trust, theirs)| {
+                let reaches = |from: TrustState, to: TrustState| {
+                    (to.oldest..=to.newest).contains(&from.issuer) || from.oldest == to.newest
+                };
+                let is_same = |number| {
+                    trust
+                        .fingerprint(number)
+                        .zip(self.identity.trust().fingerprint(number))
+                        .is_none_or(|(a, b)| a == b)
+                };
+                !reaches(own, theirs) || !reaches(theirs, own) || !is_same(own.newest)
+            });
         match &world.ensembles[number] {
+            _ if is_distrusted => {
+                Err(Error::new(ErrorKind::Rejected, simulation.word("it is of another authority")))
+            }
             ensemble if ensemble.cluster != me.cluster => {
                 Err(Error::new(ErrorKind::Rejected, simulation.word("it is of another cluster")))
             }
@@ -245,7 +268,14 @@ impl Connection {
         }
         self.process.search(limit, || {
             let Some((number, id)) = self.reach(servers, searches)? else { return Ok(None) };
-            match self.process.exchange(number, label, |ensemble| self.serve(ensemble, id, request))? {
+            let (simulation, asks_trust) = (self.process.simulation(), label.ends_with("Behind"));
+            let followers =
+                if asks_trust { simulation.world.borrow_mut().tell_trust(number) } else { Vec::new() };
+            let response = self.process.exchange(number, label, |ensemble| self.serve(ensemble, id, request));
+            followers.into_iter().for_each(|connection| {
+                simulation.world.borrow_mut().ensembles[number].disconnect(connection)
+            });
+            match response? {
                 Ok(reply) => Ok(Some(self.reword(reply))),
                 Err(MetaError::NotLeader { .. } | MetaError::Overloaded) => Ok(None),
                 Err(error) => fail!("{}", self.process.simulation().word(&error.to_string())),

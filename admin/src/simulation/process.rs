@@ -7,6 +7,7 @@ use crate::error::Result;
 use crate::event::{Event, Operator};
 use crate::machine::state::DEFAULT_DIR;
 use futures_util::future::LocalBoxFuture;
+use metadata_server::backup::encryption::Keys;
 use metadata_server::backup::format::Summary;
 use metadata_server::backup::inventory::Inventory;
 use metadata_server::backup::restore::{Restore, Restored};
@@ -15,6 +16,7 @@ use metadata_server::state::machine::Machine;
 use protocol::Revision;
 use protocol::access::AuthorityPem;
 use protocol::history::{self, Mark};
+use protocol::identity::{Authority, ClusterId};
 use protocol::meta::BackupHead;
 use protocol::transport::HostPort;
 use std::cell::{Ref, RefCell, RefMut};
@@ -282,13 +284,8 @@ impl Host for Process {
     }
 
     fn generate_authority(&self) -> Result<AuthorityPem> {
-        let (mut pem, mut params) = (AuthorityPem::default(), rcgen::CertificateParams::default());
-        let name = format!("zabfs://{:032x}/admin/0/ca", self.simulation().world.borrow_mut().next_number());
-        params.subject_alt_names = vec![rcgen::SanType::URI(name.try_into().unwrap())];
-        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
-        pem.key = self.generate_key()?;
-        pem.certificate = params.self_signed(&rcgen::KeyPair::from_pem(&pem.key).unwrap()).unwrap().pem();
-        Ok(pem)
+        let cluster = ClusterId(u128::from(self.simulation().world.borrow_mut().next_number()).to_be_bytes());
+        Ok(Authority::replacement(cluster, 0, &self.generate_key()?)?.export())
     }
 
     fn program(&self) -> io::Result<PathBuf> {
@@ -406,8 +403,12 @@ impl super::world::World {
 }
 
 impl Metadata for Process {
-    fn inventory(&self, backup: &Path) -> Result<Inventory> {
+    fn inventory(&self, backup: &Path, _: &Keys) -> Result<Inventory> {
         Ok(self.backup(backup)?.1.clone())
+    }
+
+    fn is_encrypted(&self, _: &Path) -> bool {
+        false
     }
 
     fn generation(&self, backup: &Path) -> Option<u64> {

@@ -2,7 +2,7 @@
 
 use super::process::Fault;
 use super::scenarios::{
-    BACKUP, MINUTE, STATE, add_disk, change_members, replace_disk, restore, set_address, site,
+    BACKUP, MINUTE, STATE, add_disk, change_members, replace_disk, restore, rotate, set_address, site,
 };
 use super::{Flaws, Simulation};
 use crate::command::{Command, Mode, Source};
@@ -408,4 +408,68 @@ fn severities_and_cures_do_not_depend_on_the_wording() {
     ]);
     simulation.stop_serving(1, false);
     check(&[(Severity::Error, Some(Cure::StartQuorum))]);
+}
+
+#[test]
+fn a_rotation_names_the_absent_and_never_locks_out_most_voters() {
+    let simulation = Simulation::cluster(3);
+    simulation.stop_serving(2, false);
+    simulation.settle();
+    simulation.fails(0, &rotate(false, &[]), Incomplete, "n3 (metadata-3 has not been heard from)");
+    simulation.fails(3, &rotate(false, &[]), Refused, "no administrator's certificate");
+    simulation.fails(0, &rotate(false, &["n2", "n3"]), Refused, "a majority of the metadata servers");
+    simulation.fails(0, &rotate(false, &["n33"]), Refused, "is named n33");
+    simulation.says(0, &rotate(false, &["n3"]), "Locked out: n3");
+}
+
+#[test]
+fn a_token_claims_only_a_machine_that_was_left_behind() {
+    let simulation = Simulation::cluster(1);
+    simulation.must(1, &simulation.join(&[], &[Role::Client]));
+    simulation.clone_machine(1, 2, true);
+    simulation.must(0, &rotate(true, &[]));
+    simulation.must(1, &simulation.join(&[], &[]));
+    simulation.fails(2, &simulation.join(&[], &[]), Failed, "has a certificate of the present authority");
+}
+
+#[test]
+fn an_authority_that_is_in_use_does_not_pass_for_a_new_one() {
+    let simulation = Simulation::cluster(1);
+    simulation.on(0, |facts| {
+        let stolen =
+            crate::plan::action::write_authority("/etc/zabfs/new-ca".as_ref(), facts.cluster().authority()?);
+        facts.once(stolen).copied()
+    });
+    simulation.fails(0, &rotate(true, &[]), Refused, "has no new authority");
+}
+
+#[test]
+fn a_new_system_takes_no_older_authority_than_its_disks_have() {
+    let simulation = Simulation::cluster(1);
+    simulation.back_up(0);
+    let stolen = simulation.world.borrow_mut().ensemble().authority().unwrap();
+    simulation.must(0, &rotate(false, &[]));
+    simulation.reinstall(0);
+    let mut command = restore(Source::File(BACKUP.into()), &[], false);
+    if let Command::Restore { site: own, .. } = &mut command {
+        *own = site(&["/srv/a"]);
+    }
+    simulation.says(0, &command, "older than the cluster's authority");
+    assert_ne!(simulation.world.borrow_mut().ensemble().authority().unwrap().key, stolen.key);
+}
+
+#[test]
+fn a_rotation_tells_idle_machines_from_running_and_renewed_ones() {
+    let simulation = Simulation::cluster(2);
+    simulation.must(2, &simulation.join(&[], &[Role::Client]));
+    simulation.must(3, &simulation.join(&["/srv/a"], &[Role::Data]));
+    let events = simulation.attempt(0, &rotate(false, &[]), Mode::DryRun, None).trace.events;
+    assert_eq!(
+        events[0],
+        Event::Warning("it would wait for n3 (n3.client-3 has not been heard from)".into())
+    );
+    assert!(simulation.attempt(0, &rotate(false, &[]), Mode::Apply, None).result.unwrap().is_err());
+    simulation.stop_serving(3, false);
+    simulation.settle();
+    simulation.says(0, &rotate(false, &["n3", "n4"]), "Locked out: n3.");
 }

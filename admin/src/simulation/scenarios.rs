@@ -5,8 +5,9 @@ use super::world::World;
 use super::{Flaws, Simulation, block_on};
 use crate::client::Order;
 use crate::command::{Command, Site, Source};
+use crate::machine::certificates;
 use crate::machine::state::DEFAULT_DIR;
-use crate::plan::{Facts, Plan};
+use crate::plan::{Facts, Plan, action};
 use protocol::access::{Token, TokenTerms};
 use protocol::call::Request;
 use protocol::identity::Role;
@@ -52,7 +53,13 @@ pub(super) fn restore(source: Source, lost: &[&str], force: bool) -> Command {
         source,
         lost: lost.iter().map(|name| (*name).to_owned()).collect(),
         force,
+        keys: Default::default(),
     }
+}
+
+pub(super) fn rotate(compromised: bool, without: &[&str]) -> Command {
+    let without = without.iter().map(|name| (*name).to_owned()).collect();
+    Command::RotateAuthority { site: None, compromised, without, timeout: Some(MINUTE) }
 }
 
 pub(super) fn set_address(address: &str, server: Option<u32>) -> Command {
@@ -197,7 +204,10 @@ impl Simulation {
 
     /// The upkeep is slow to simulate, and runs only in the scenarios that depend on it, and in the seeded runs.
     fn before(self: Rc<Self>, system: usize, command: Command) -> Scenario {
-        self.runs_upkeep.set(matches!(command, Command::Restore { .. }));
+        self.runs_upkeep.set(matches!(
+            command,
+            Command::Restore { .. } | Command::RotateAuthority { compromised: false, .. }
+        ));
         Scenario { simulation: self, system, command, sequel: |_| () }
     }
 }
@@ -382,8 +392,52 @@ pub(super) fn restore_on_a_new_system() -> Scenario {
             source: Source::File(BACKUP.into()),
             lost: Vec::new(),
             force: false,
+            keys: Default::default(),
         },
     )
+}
+
+pub(super) fn restore_a_backup_of_a_replaced_authority() -> Scenario {
+    let simulation = Simulation::cluster(1);
+    simulation.back_up(0);
+    simulation.must(0, &rotate(false, &[]));
+    simulation.before(0, restore(Source::File(BACKUP.into()), &[], true))
+}
+
+/// One machine is away, and the operator has certificates that were issued offline.
+pub(super) fn rotate_the_authority() -> Scenario {
+    let simulation = Simulation::cluster(2);
+    simulation.must(2, &simulation.join(&[], &[Role::Client]));
+    simulation.on(0, |facts| {
+        let authority = facts.cluster().authority()?;
+        let offline = facts.once(action::certify(
+            authority,
+            &certificates::holder("offline", Role::Client, 9),
+            None,
+        ))?;
+        facts.once(action::install(Path::new("/srv/c/site/offline/tls"), offline.clone()))?;
+        facts.once(action::write_authority(Path::new("/srv/c/site/ca"), authority)).copied()
+    });
+    let mut command = rotate(false, &["n3"]);
+    if let Command::RotateAuthority { site, .. } = &mut command {
+        *site = Some("/srv/c/site".into());
+    }
+    simulation.before(0, command)
+}
+
+pub(super) fn replace_a_compromised_authority() -> Scenario {
+    let simulation = Simulation::cluster(1);
+    simulation.must(1, &simulation.join(&[], &[Role::Client]));
+    simulation.before(0, rotate(true, &[]))
+}
+
+pub(super) fn join_after_a_missed_rotation() -> Scenario {
+    let simulation = Simulation::cluster(1);
+    simulation.must(1, &simulation.join(&["/srv/a"], &[Role::Data]));
+    simulation.stop_serving(1, false);
+    simulation.must(0, &rotate(false, &["n2"]));
+    let join = simulation.join(&[], &[]);
+    simulation.before(1, join)
 }
 
 pub(super) fn follow_another_host() -> Scenario {

@@ -6,6 +6,7 @@ use super::{Flaws, Simulation, TICK};
 use crate::command::{Command, Mode};
 use crate::error::ErrorKind;
 use crate::event::Event;
+use protocol::identity::Identity;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
@@ -36,6 +37,20 @@ impl Simulation {
                     format!("{dir}/left{}", rest.trim_start_matches(char::is_numeric))
                 });
                 lines.insert(format!("n{}: {path}", number + 1));
+            }
+            for tls in disk.walk(Path::new("/")).into_iter().filter(|path| path.ends_with("tls")) {
+                let [ca, certificate, key] = ["ca.pem", "cert.pem", "key.pem"]
+                    .map(|name| disk.read(tls.join(name)).unwrap_or_default());
+                let state = Identity::from_pem(ca, certificate, key)
+                    .ok()
+                    .map(|own| (own.trust().has_issued(&own.certificate()), own.trust_state()));
+                let state = state.map(|(is_signed, state)| {
+                    (is_signed, state.oldest > 0, state.oldest == state.newest, state.issuer == state.newest)
+                });
+                lines.extend(
+                    (!tls.to_string_lossy().contains("/left-"))
+                        .then(|| format!("n{}: {} is {state:?}", number + 1, tls.display())),
+                );
             }
             let machine = disk.read("/etc/zabfs/machine.json").unwrap_or_default().lines();
             // One is a counter, and the other is written out once it could differ from its default.
@@ -188,14 +203,15 @@ macro_rules! sweeps {
 
 sweeps! {
     Bootstrap => [bootstrap_with_two_disks],
-    Join => [join_as_a_server, join_as_a_client, join_in_the_place_of_its_lost_system, join_with_expired_certificates],
+    Join => [join_as_a_server, join_as_a_client, join_in_the_place_of_its_lost_system, join_with_expired_certificates, join_after_a_missed_rotation],
     Leave => [leave_as_the_leader, leave_after_a_removal, leave_on_a_clone],
     AddDisks => [add_two_disks, add_the_disk_of_another_machine, take_back_a_lost_disk],
     ReplaceDisk => [replace_the_only_disk, replace_a_dead_disk],
     RemoveDisk => [remove_a_disk_with_fragments],
     SetAddress => [move_a_voter, move_the_only_machine_to_its_name, point_a_client_to_a_server],
     Rebuild => [rebuild_a_damaged_server],
-    Restore => [restore_the_survivor, restore_a_backup_with_a_follower, restore_on_a_machine_without_metadata, restore_on_a_new_system],
+    Restore => [restore_the_survivor, restore_a_backup_with_a_follower, restore_on_a_machine_without_metadata, restore_on_a_new_system, restore_a_backup_of_a_replaced_authority],
+    RotateAuthority => [rotate_the_authority, replace_a_compromised_authority],
     Follow => [follow_another_host],
     CancelFollow => [cancel_following],
     RemoveMachine => [remove_a_machine],

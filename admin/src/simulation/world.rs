@@ -6,7 +6,7 @@ use crate::Duty;
 use metadata_server::backup::inventory::Inventory;
 use metadata_server::core::Now;
 use protocol::call::Request;
-use protocol::identity::{PeerIdentity, Role};
+use protocol::identity::{PeerIdentity, Role, Trust, TrustState, issuer_of};
 use protocol::map::{ClusterMap, PgChange};
 use protocol::meta::{DataServerRegistration, DataServerReport, MetaRequest, PgReport};
 use protocol::replication::{Holding, Position};
@@ -166,6 +166,35 @@ impl World {
             .members()
             .any(|member| member.0 == id)
             .then_some((ensemble, id))
+    }
+
+    /// The authorities in a running server's files, which it follows; `None` while they do not fit together.
+    pub(super) fn trust_of(&self, server: &Server) -> Option<(Trust, TrustState)> {
+        let disk = &self.systems.iter().find(|system| system.ip == server.duty.listen.ip())?.disk;
+        let read = |name| disk.read(server.duty.dir.join("tls").join(name)).ok();
+        let trust = Trust::from_pem(read("ca.pem")?).ok()?;
+        let mut state = trust.goal();
+        state.issuer = issuer_of(&PeerIdentity::der_of(read("cert.pem")?).ok()?).ok()?;
+        trust.fingerprint(state.issuer).map(|_| (trust, state))
+    }
+
+    /// Tells an ensemble's leader which authorities its servers use. Returns the connections that stand for the followers'.
+    pub(super) fn tell_trust(&mut self, number: usize) -> Vec<u64> {
+        let leader = self.ensembles[number].quorum.leader;
+        let members = self.servers().filter(|server| server.attachment.is_some_and(|(own, _)| own == number));
+        let mut followers = Vec::new();
+        for (server, (_, state)) in
+            Vec::from_iter(members.filter_map(|server| Some((server.clone(), self.trust_of(server)?))))
+        {
+            let ensemble = &mut self.ensembles[number];
+            let connection = match server.duty.role {
+                Role::Data => server.attachment.map(|(_, connection)| connection),
+                _ if leader == Some(PeerId(server.duty.id)) => None,
+                _ => Some(ensemble.connect(&server.holder)).inspect(|connection| followers.push(*connection)),
+            };
+            ensemble.tell_trust(connection, state);
+        }
+        followers
     }
 
     /// The ensemble and the directory's number in a metadata server's directory.

@@ -80,6 +80,8 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
         holder: Holder,
         issued: Option<i64>,
         expires: Option<i64>,
+        /// Its authority has been replaced.
+        outdated: bool,
     }
     let admin = Admin::new(&listing.client)?;
     let (mut all, ends) = (admin.certificates().await?, admin.expiries().await);
@@ -92,16 +94,17 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
             all.push(holder);
         }
     }
+    let locked_out = admin.locked_out().await;
     let dated = |holder: Holder| {
-        let expires = ends.get(&holder.name).copied();
-        Listed { issued: expires.map(|end| end - holder.lifetime_s.cast_signed()), expires, holder }
+        let (expires, outdated) = (ends.get(&holder.name).copied(), locked_out.contains(&holder.name));
+        Listed { issued: expires.map(|end| end - holder.lifetime_s.cast_signed()), expires, outdated, holder }
     };
     let (all, now): (Vec<Listed>, _) =
         (all.into_iter().map(dated).collect(), crate::metadata_backup_command::now().seconds);
     listing.print(
         &all,
         ["name", "role", "machine", "state", "limits", "issued", "expires"],
-        |Listed { holder, issued, expires }| {
+        |Listed { holder, issued, expires, outdated }| {
             let limits = holder
                 .machine
                 .as_ref()
@@ -110,6 +113,7 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
             let state = match expires {
                 _ if holder.revoked => "revoked",
                 Some(end) if *end < now => "expired",
+                _ if *outdated => "outdated",
                 _ => "accepted",
             };
             [
@@ -168,10 +172,22 @@ async fn export(client: &ClientArguments, out: &Path) -> anyhow::Result<()> {
     let pem = admin.authority().await?;
     let all = admin.certificates().await?;
     let ca = out.join("ca");
-    Authority::import(&pem)?.write_to(&ca)?;
-    let issued =
-        all.iter().filter_map(|holder| Some(format!("{} {} {}\n", holder.role?, holder.id, holder.name)));
-    std::fs::write(ca.join(init_command::ISSUED_FILE), issued.collect::<String>())?;
+    let authority = Authority::import(&pem)?;
+    let is_earlier =
+        |old: Authority| old.cluster() == authority.cluster() && authority.trust().succeeds(old.trust());
+    if Authority::open(&ca).is_ok_and(is_earlier) {
+        std::fs::remove_file(ca.join("ca.key"))?;
+    }
+    authority.write_to(&ca)?;
+    // An earlier export also lists the certificates that were issued with it.
+    let list = ca.join(init_command::ISSUED_FILE);
+    let mut issued = BTreeSet::from_iter(
+        protocol::text::read(&list).unwrap_or_default().lines().map(|line| format!("{line}\n")),
+    );
+    issued.extend(
+        all.iter().filter_map(|holder| Some(format!("{} {} {}\n", holder.role?, holder.id, holder.name))),
+    );
+    std::fs::write(list, String::from_iter(issued))?;
     println!("The authority is in {}. Keep it offline: its key can issue any identity.", escape_path(&ca));
     Ok(())
 }

@@ -1,10 +1,12 @@
 //! `zabfs token`, `zabfs session`, and the part of `zabfs cert` that talks to the cluster.
 
 mod cert;
+mod rotation;
 mod session;
 mod token;
 
 pub(crate) use cert::{ClusterCertCommand, date_cell};
+pub(crate) use rotation::RotateCommand;
 pub(crate) use session::SessionCommand;
 pub(crate) use token::{TokenCommand, parse_token_role};
 

@@ -1,5 +1,6 @@
 //! `zabfs doctor`: checks this host and its way to the cluster. It changes nothing.
 
+mod backups;
 mod certificates;
 mod exports;
 mod host;
@@ -108,6 +109,7 @@ impl DoctorCommand {
             .and_then(|client| Identity::load(&client.identity).ok());
         findings.extend(mounts::check(identity.map(|identity| identity.me().cluster.to_string()).as_deref()));
         findings.extend(exports::check());
+        findings.extend(backups::check(&machine, &self.client));
         findings.extend(network::check(&self.client)?);
         if self.json {
             println!("{}", serde_json::to_string_pretty(&findings)?);

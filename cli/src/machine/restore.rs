@@ -34,6 +34,9 @@ pub(crate) struct RestoreCommand {
     /// newer metadata
     #[arg(long, conflicts_with_all = ["cancel", "survivor"])]
     force: bool,
+    /// The file with the private key of an encrypted backup
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["follow", "cancel", "survivor"])]
+    key: Option<PathBuf>,
     #[command(flatten)]
     dry: DryRun,
     #[command(flatten)]
@@ -50,12 +53,13 @@ impl RestoreCommand {
             );
             ensure!(mode == Mode::Apply, "--dry-run is for the machine that restores");
         }
+        let keys = crate::metadata_backup_command::load_keys(self.key.as_deref())?;
         let source =
             self.file.map_or(if self.latest { Source::Latest } else { Source::Survivor }, Source::File);
         let command = match self.follow {
             Some(host) => Command::Follow { host, force },
             None if self.cancel => Command::CancelFollow,
-            None => Command::Restore { site, source, lost: self.lost, force },
+            None => Command::Restore { site, source, lost: self.lost, force, keys },
         };
         crate::procedure::on_machine(&command, &self.flags.dir, mode)
     }

@@ -93,6 +93,13 @@ impl<'a> Site<'a> {
         Ok(host)
     }
 
+    /// The address of a machine, which the test itself can reach from now on.
+    pub(crate) fn reach(&self, name: &str) -> anyhow::Result<std::net::IpAddr> {
+        let index = self.names.iter().position(|known| *known == name).context("an unknown host")?;
+        self.scene.bash(20, "ip addr replace 10.9.0.254/24 dev br0")?;
+        Ok([10, 9, 0, index as u8 + 1].into())
+    }
+
     /// Adds the servers' logs to a failure.
     pub(crate) fn explain(&self, result: anyhow::Result<()>) -> anyhow::Result<()> {
         result.map_err(|error| error.context(log_tails(&self.dir.join("log"), 30)))

@@ -7,6 +7,7 @@ mod accidents;
 mod aging;
 mod allocation;
 mod appends;
+mod authority;
 mod backup;
 mod balance;
 mod bit_rot;
@@ -147,6 +148,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         suites::TESTS,
         local::TESTS,
         install::TESTS,
+        authority::TESTS,
         joining::TESTS,
         second_day::TESTS,
         accidents::TESTS,

@@ -2,7 +2,7 @@
 
 use super::{check_reachable, free_address};
 use crate::cluster::removal;
-use crate::machine::certificates::{Key, other_owner};
+use crate::machine::certificates::{self, Key, other_owner};
 use crate::machine::state::Server;
 use crate::plan::{Catch as _, Facts, Plan, Wait, action};
 use protocol::fleet::{Adoption, StoreState};
@@ -97,8 +97,9 @@ impl Store {
                 .during(format_args!("{shown}, and cannot be taken over"))?,
         }
         let (_, certificate) = facts.cluster().signed(key.public)?;
-        let credentials =
-            crate::env::Credentials { certificate: certificate.clone(), ..facts.credentials(&tls)?.clone() };
+        // The disk may have missed a rotation.
+        let (authority, certificate) = (certificates::own_trust(facts)?.to_owned(), certificate.clone());
+        let credentials = crate::env::Credentials { authority, certificate, key: key.pem.to_owned() };
         facts.once(action::install(&tls, credentials)).map(|()| true)
     }
 

@@ -27,8 +27,8 @@ pub(super) struct Backup<'a> {
 
 impl<'a> Backup<'a> {
     /// Reads it whole. It has to know the `lost` machines.
-    pub(super) fn open(facts: &'a Facts, file: &'a Path, lost: &'a [String]) -> Plan<Self> {
-        let inventory = facts.inventory(file)?;
+    pub(super) fn open(facts: &'a Facts, file: &'a Path, flags: &'a super::Flags) -> Plan<Self> {
+        let (inventory, lost) = (facts.inventory(file, &flags.keys)?, &flags.lost[..]);
         let authority = inventory
             .authority
             .as_ref()

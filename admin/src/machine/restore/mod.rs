@@ -11,6 +11,7 @@ use super::cluster_file::ServerEntry;
 use super::state::{Following, Server};
 use super::upkeep::backups::Shelf;
 use super::{certificates, clones, service};
+use crate::authority::restored;
 use crate::command::{Mode, Site, Source};
 use crate::error::{Error, ErrorKind};
 use crate::journal::Entry;
@@ -18,6 +19,7 @@ use crate::plan::action::{self, Service};
 use crate::plan::{Catch as _, Facts, Next, Plan, Procedure, enter, timestamp};
 use backup::Backup;
 use intent::{Directory, Intent, Progress};
+use metadata_server::backup::encryption::Keys;
 use metadata_server::backup::succession::Succession;
 use protocol::history::Mark;
 use protocol::identity::Role;
@@ -38,6 +40,7 @@ pub(crate) struct Flags {
     pub(crate) source: Source,
     pub(crate) lost: Vec<String>,
     pub(crate) force: bool,
+    pub(crate) keys: Keys,
 }
 
 #[derive(Clone)]
@@ -111,7 +114,11 @@ impl Restore {
         self.resume(facts)?;
         match &self.file {
             Some(file) => {
-                Backup::open(facts, file, &self.flags.lost)?.check(Some(&facts.cluster_file()?.cluster))?
+                let backup = Backup::open(facts, file, &self.flags)?;
+                backup.check(Some(&facts.cluster_file()?.cluster))?;
+                if matches!(self.stage, Stage::Prepare) {
+                    restored::check(facts, backup.authority, facts.identity_dirs()?)?;
+                }
             }
             None => {
                 ensure!(
@@ -187,8 +194,18 @@ impl Restore {
         Backup::open(
             facts,
             self.file.as_deref().expect("the stages after the preparation have a backup"),
-            &self.flags.lost,
+            &self.flags,
         )
+    }
+
+    /// The authority that takes the place of the backup's, if that has been replaced since.
+    fn substitute(&self, facts: &Facts, backup: &Backup<'_>) -> Plan<Option<protocol::access::AuthorityPem>> {
+        let stores = if self.is_new_system {
+            new_system::store_dirs(facts, &self.flags.site, backup)?
+        } else {
+            Vec::new()
+        };
+        restored::substitute(facts, backup.authority, &[facts.identity_dirs()?, &stores[..]].concat())
     }
 
     /// The metadata server that is restored. A machine that has none gets one beside its first disk.
@@ -215,7 +232,7 @@ impl Restore {
                 salvage(facts, &own.as_ref().ok_or("this machine has no metadata server")?.dir, self.began)?
             }
         };
-        let backup = Backup::open(facts, &file, &self.flags.lost)?;
+        let backup = Backup::open(facts, &file, &self.flags)?;
         backup.check(Some(&facts.cluster_file()?.cluster))?;
         let server = Self::server(facts, &backup)?;
         let intent = Intent {
@@ -242,18 +259,21 @@ impl Restore {
         service::pause_metadata(facts)?;
         let (machine, backup) = (facts.machine()?, self.backup(facts)?);
         let server = Self::server(facts, &backup)?;
+        let substitute = self.substitute(facts, &backup)?;
+        substitute.iter().try_for_each(|authority| restored::recertify(facts, authority))?;
         for (role, tls) in
             [(Role::Metadata, server.identity_dir()), (Role::Admin, machine.user_identity_dir(Role::Admin))]
         {
             certificates::reissue(
                 facts,
-                backup.authority,
+                substitute.as_ref().unwrap_or(backup.authority),
                 &certificates::holder(&machine.name, role, server.id),
                 &tls,
             )?;
         }
         let mut succession = Succession::default();
-        succession.seen = self.seen;
+        (succession.seen, succession.authority, succession.keys) =
+            (self.seen, substitute, self.flags.keys.clone());
         if self.is_new_system {
             succession.revoked = new_system::former_certificates(&backup, &machine.name);
         }
@@ -301,6 +321,7 @@ impl Restore {
     }
 
     fn gather(&self, facts: &Facts) -> Plan {
+        restored::forget(facts)?;
         let gathered = gather::gather(facts, self.backup(facts)?.awaited()).caught()?;
         if self.is_new_system {
             // The servers go on, whatever is missing.

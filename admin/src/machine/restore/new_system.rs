@@ -4,6 +4,7 @@ use super::backup::Backup;
 use super::intent::Intent;
 use super::survey::Running;
 use super::{Flags, Restore, Stage, gather};
+use crate::authority::restored;
 use crate::client::Order;
 use crate::command::{Site, Source};
 use crate::machine::certificates;
@@ -17,6 +18,7 @@ use protocol::identity::Role;
 use protocol::text::escape_path;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 /// In the directory of an unfinished setup: says that a restore has begun it.
 const MARKER: &str = "restore";
@@ -35,21 +37,32 @@ fn guesses(backup: &Backup<'_>, site: &Site, own: IpAddr) -> Vec<SocketAddr> {
     ips.into_iter().map(|ip| SocketAddr::new(ip, site.port(Role::Metadata))).collect()
 }
 
+/// The identity directories of the cluster's stores on the machine's disks.
+pub(super) fn store_dirs(facts: &Facts, site: &Site, backup: &Backup<'_>) -> Plan<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for disk in site.all_disks() {
+        found.extend(
+            Store::all_on(facts, disk, &backup.cluster.to_string())?
+                .iter()
+                .map(|store| store.dir.join("tls")),
+        );
+    }
+    Ok(found)
+}
+
 pub(super) fn check(facts: &Facts, restore: &mut Restore) -> Plan {
-    let Flags { site, source, lost, force } = &restore.flags.clone();
+    let flags @ Flags { site, source, lost, force, .. } = &restore.flags.clone();
     let Source::File(file) = source else {
         fail!("{} has no machine.json; on a new system, name a backup", escape_path(facts.dir()?))
     };
-    let backup = Backup::open(facts, file, lost)?;
+    let backup = Backup::open(facts, file, flags)?;
     backup.check(None)?;
-    let (cluster, mut has_stores) = (backup.cluster.to_string(), false);
-    for disk in site.all_disks() {
-        for tls in Store::all_on(facts, disk, &cluster)?.iter().map(|store| store.dir.join("tls")) {
-            (has_stores, restore.seen) = (true, restore.seen.max(facts.mark(&tls, &tls)?));
-        }
+    let (cluster, stores) = (backup.cluster.to_string(), store_dirs(facts, site, &backup)?);
+    for tls in &stores {
+        restore.seen = restore.seen.max(facts.mark(tls, tls)?);
     }
     ensure!(
-        has_stores || *force,
+        !stores.is_empty() || *force,
         "no data of the backup's cluster is on this machine; give --disk for each of its disks, or --force if it has none"
     );
     if let Some(machine) = site.check(facts, restore.intent.as_ref().is_some_and(|intent| intent.sets_up))? {
@@ -66,8 +79,15 @@ pub(super) fn check(facts: &Facts, restore: &mut Restore) -> Plan {
     let (name, (ip, _)) = (site.machine_name(facts)?, site.own_address(facts, None)?);
     ensure!(!lost.contains(&name), "{name} is this machine, which is not lost");
     let holder = certificates::holder(&name, Role::Admin, backup.unused_id());
-    let (probe, servers) =
+    restored::check(facts, backup.authority, &stores)?;
+    let (mut probe, servers) =
         (facts.once(action::certify(backup.authority, &holder, None))?, guesses(&backup, site, ip));
+    // Servers that have replaced the backup's authority would refuse it, and pass for stopped.
+    for tls in &stores {
+        if restored::newer_than(facts, backup.authority, std::slice::from_ref(tls))?.is_some() {
+            probe = facts.credentials(tls)?;
+        }
+    }
     restore.admit(
         &Running::among(
             &facts.cluster().probing(probe.clone(), servers.clone()),
@@ -85,14 +105,19 @@ pub(super) fn set_up(facts: &Facts, restore: &Restore) -> Plan {
     let (backup, site) = (restore.backup(facts)?, &restore.flags.site);
     let (id, (ip, _)) = (backup.unused_id(), site.own_address(facts, None)?);
     facts.once(action::create_dir(&setup::pending(facts, MARKER)?))?;
-    let roles = [Role::Metadata, Role::Admin, Role::Client];
+    let (roles, substitute) =
+        ([Role::Metadata, Role::Admin, Role::Client], restore.substitute(facts, &backup)?);
     let (holders, mut certificates) =
         (roles.map(|role| certificates::holder(&restore.name, role, id)), Vec::new());
     for (role, holder) in roles.into_iter().zip(&holders) {
         certificates.push((
             holder,
             facts
-                .once(action::certify(backup.authority, holder, Some(setup::key(facts, role)?.pem)))?
+                .once(action::certify(
+                    substitute.as_ref().unwrap_or(backup.authority),
+                    holder,
+                    Some(setup::key(facts, role)?.pem),
+                ))?
                 .clone(),
         ));
     }

@@ -75,7 +75,7 @@ pub(crate) fn begin(facts: &Facts, flags: Flags) -> Plan<Box<dyn Procedure>> {
     );
     if begun.is_some() {
         ensure!(
-            first_identity(facts)?.authority() == flags.token.authority,
+            !rejoin::is_replaced(first_identity(facts)?, &flags.token),
             "this machine has begun to join another cluster"
         );
     } else {

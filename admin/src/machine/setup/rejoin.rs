@@ -1,40 +1,128 @@
-//! `zabfs join` on a machine whose certificates have expired: it keeps its name, its keys, its servers and their data.
+//! `zabfs join` on a machine whose certificates have expired, or whose authority has been replaced. It keeps its name, its servers
+//! and their data. In the second case it gets new keys.
 
 use super::join::Flags;
+use crate::env::Credentials;
 use crate::journal::Entry;
+use crate::machine::certificates::Key;
 use crate::machine::cluster_file::listed;
 use crate::machine::service;
 use crate::machine::state::JOINING;
 use crate::plan::{Catch as _, Facts, Plan, Procedure, action, enter};
-use protocol::access::{JoinRequest, Joined};
-use protocol::identity::Identity;
+use protocol::access::{JoinRequest, Joined, Token};
+use protocol::identity::{Identity, PeerIdentity, Role, Trust};
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const KEY: &str = "rejoin";
+/// The directory of the new keys.
+const KEYS: &str = "rejoining";
+/// For the question whether the machine's own cluster still accepts it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The new certificates. They are recorded, since the token would take a request with some of them for another machine's.
+#[derive(Clone, Serialize, Deserialize)]
+struct Renewed {
+    #[serde(flatten)]
+    joined: Joined,
+    /// The cluster's `ca.pem`.
+    authority: String,
+    has_new_keys: bool,
+}
 
 struct Rejoin {
     flags: Flags,
-    /// The new certificates. They are recorded, since the token would take a request with some of them for another machine's.
-    renewed: Option<Joined>,
+    renewed: Option<Renewed>,
 }
 
-/// The procedure, if one of the machine's certificates has expired.
+/// Whether the token's authority is neither the certificate's issuer nor an earlier one.
+pub(super) fn is_replaced(identity: &Identity, token: &Token) -> bool {
+    let (state, trust) = (identity.trust_state(), identity.trust());
+    [state.oldest, state.issuer]
+        .iter()
+        .all(|number| trust.fingerprint(*number) != Some(token.authority) || *number > state.issuer)
+}
+
+/// The identity directories whose authority is replaced, and the others that can be read.
+fn sort_dirs(facts: &Facts, token: &Token) -> Plan<[Vec<PathBuf>; 2]> {
+    let [mut replaced, mut others] = [Vec::new(), Vec::new()];
+    for tls in facts.identity_dirs()? {
+        match facts.identity(tls).caught()? {
+            Ok(identity) if is_replaced(identity, token) => replaced.push(tls.clone()),
+            Ok(_) => others.push(tls.clone()),
+            Err(_) => {}
+        }
+    }
+    Ok([replaced, others])
+}
+
+/// The procedure, if one of the machine's certificates is of no use any more.
 pub(super) fn begin_if_due(facts: &Facts, flags: &Flags) -> Plan<Option<Box<dyn Procedure>>> {
     let recorded = facts.unfinished()?.iter().find(|entry| entry.key == KEY);
-    let (renewed, now): (Option<Joined>, _) =
-        (recorded.and_then(|entry| entry.intent_of("join")), facts.now()?);
-    let mut identities = Vec::new();
-    for tls in facts.identity_dirs()? {
-        identities.extend(facts.identity(tls).caught()?);
-    }
-    let is_due = renewed.is_some() || identities.iter().any(|identity| identity.days_left(now) < 0);
-    if !is_due || facts.exists(&facts.dir()?.join(JOINING))? {
+    let renewed: Option<Renewed> = recorded.and_then(|entry| entry.intent_of("join"));
+    if facts.exists(&facts.dir()?.join(JOINING))? {
         return Ok(None);
     }
-    ensure!(
-        identities.iter().all(|identity| identity.authority() == flags.token.authority),
-        "the token is for another cluster than this machine's; 'zabfs leave --force' lets it join that one"
-    );
+    let ([replaced, others], mut is_due) = (sort_dirs(facts, &flags.token)?, renewed.is_some());
+    for tls in &others {
+        is_due = is_due || !replaced.is_empty() || facts.identity(tls)?.days_left(facts.now()?) < 0;
+    }
+    // A token does not name its cluster. While a leader accepts this machine, it is another's.
+    let is_accepted = || {
+        Plan::Ok(
+            facts.cluster().within(PROBE_TIMEOUT).health().caught()?.is_ok_and(|status| status.is_leaders()),
+        )
+    };
+    if !is_due && (replaced.is_empty() || is_accepted()?) {
+        return Ok(None);
+    }
     Ok(Some(Box::new(Rejoin { flags: flags.clone(), renewed })))
+}
+
+fn new_key(facts: &Facts, role: Role) -> Plan<Key<'_>> {
+    Key::at(facts, &facts.dir()?.join(KEYS).join(format!("{role}.key")))
+}
+
+impl Rejoin {
+    fn ask(&self, facts: &Facts) -> Plan<Renewed> {
+        let (token, mut request) = (&self.flags.token, JoinRequest::default());
+        (request.secret, request.machine) = (token.secret, facts.machine()?.name.clone());
+        let [replaced, _] = sort_dirs(facts, token)?;
+        let has_new_keys = !replaced.is_empty();
+        for role in Role::ALL.into_iter().filter(|_| has_new_keys) {
+            request.keys[role as usize] = new_key(facts, role)?.public;
+        }
+        let dirs = if has_new_keys { &replaced } else { facts.identity_dirs()? };
+        let old =
+            dirs.iter().map(|tls| facts.identity(tls).map(Identity::certificate)).collect::<Plan<_>>()?;
+        let admission = facts.admission(token, request, old).during("cannot rejoin")?;
+        Ok(Renewed { joined: admission.joined.clone(), authority: admission.authority.clone(), has_new_keys })
+    }
+}
+
+impl Renewed {
+    fn install(&self, facts: &Facts, tls: &Path) -> Plan {
+        let old = facts.credentials(tls)?;
+        let own = PeerIdentity::from_pem(&old.certificate)?;
+        match self.joined.certificates.iter().find(|(holder, _)| holder.name == own.name) {
+            None if self.has_new_keys => {}
+            None => fail!("the cluster has not renewed every certificate"),
+            Some((_, certificate)) if *certificate == old.certificate => _ = facts.once(action::sync(tls))?,
+            Some((_, certificate)) if self.has_new_keys => {
+                let (authority, key) = (self.authority.clone(), new_key(facts, own.role)?.pem.to_owned());
+                facts.once(action::install(
+                    tls,
+                    Credentials { authority, certificate: certificate.clone(), key },
+                ))?;
+            }
+            Some((_, certificate)) => {
+                facts.once(action::trust(tls, &Trust::from_pem(&self.authority)?))?;
+                facts.once(action::renew(tls, certificate.clone()))?;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Procedure for Rejoin {
@@ -43,28 +131,23 @@ impl Procedure for Rejoin {
     }
 
     fn entry(&self) -> Option<Entry> {
-        Some(Entry::new(KEY, "join", &self.renewed))
+        // A failure may leave a new key beside an old certificate.
+        Some(
+            Entry::new(KEY, "join", &self.renewed)
+                .outlasting_failure(self.renewed.as_ref().is_some_and(|new| new.has_new_keys)),
+        )
     }
 
     fn next(&self, facts: &Facts) -> Plan {
-        let (machine, dirs) = (facts.machine()?, facts.identity_dirs()?);
-        let identities = dirs.iter().map(|tls| facts.identity(tls)).collect::<Plan<Vec<_>>>()?;
-        let Some(Joined { certificates, servers, .. }) = &self.renewed else {
-            let mut request = JoinRequest::default();
-            (request.secret, request.machine) = (self.flags.token.secret, machine.name.clone());
-            let expired = identities.into_iter().map(Identity::certificate).collect();
-            let renewed =
-                facts.admission(&self.flags.token, request, expired).during("cannot rejoin")?.joined.clone();
-            return enter(Self { flags: self.flags.clone(), renewed: Some(renewed) });
+        let machine = facts.machine()?;
+        let Some(renewed) = &self.renewed else {
+            return enter(Self { flags: self.flags.clone(), renewed: Some(self.ask(facts)?) });
         };
-        for (tls, identity) in dirs.iter().zip(identities) {
-            let renewed = certificates.iter().find(|(holder, _)| holder.name == identity.me().name);
-            facts.once(action::renew(
-                tls,
-                renewed.ok_or("the cluster has not renewed every certificate")?.1.clone(),
-            ))?;
+        facts.identity_dirs()?.iter().try_for_each(|tls| renewed.install(facts, tls))?;
+        if renewed.has_new_keys {
+            facts.once(action::delete(&machine.dir.join(KEYS)))?;
         }
-        let servers = servers.clone();
+        let servers = renewed.joined.servers.clone();
         facts.update_listing(move |entries| *entries = listed(&servers, entries))?;
         let foreground = self.flags.site.foreground;
         if machine.has_servers() {
@@ -72,6 +155,8 @@ impl Procedure for Rejoin {
             let is_started = service::is_served(facts)? || (!foreground && service::ensure_running(facts)?);
             if is_started { serving() } else { service::install_and(facts, foreground, serving) }?;
         }
+        // Until it has checked in, a token could claim this machine's names once more.
+        _ = crate::machine::upkeep::fetch_settings(facts).caught()?;
         facts.done(format_args!(
             "{} has rejoined its cluster, with new certificates and all its data.",
             machine.name

@@ -16,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::event::{Event, Operator};
 use crate::plan::{Catch as _, Facts, Plan, action};
 use futures_util::future::{LocalBoxFuture, join};
+use protocol::identity::Trust;
 use protocol::text::escape_path;
 use records::{Leader, Records};
 use std::collections::BTreeMap;
@@ -99,8 +100,13 @@ impl Upkeep {
     /// Returns the time until the next round.
     async fn renew(&mut self, leader: Option<SocketAddr>, interval: Duration) -> Duration {
         let mut pause = interval;
+        let ask = |facts: &Facts| {
+            leader.map_or(Ok(None), |leader| facts.cluster().at(leader, TIMEOUT).trust().cloned())
+        };
+        // An older leader refuses the question.
+        let trust = self.env.drive(ask).await.unwrap_or_default();
         for tls in self.env.drive(|facts| facts.identity_dirs().cloned()).await.unwrap_or_default() {
-            let next = match self.env.drive(|facts| renew_if_due(facts, leader, &tls)).await {
+            let next = match self.env.drive(|facts| renew_if_due(facts, leader, trust.as_ref(), &tls)).await {
                 Ok(next) => {
                     self.retries.remove(&tls);
                     next.unwrap_or(interval)
@@ -149,7 +155,17 @@ impl Upkeep {
 }
 
 /// Returns the time until the next renewal. Any server renews, also without a leader.
-fn renew_if_due(facts: &Facts, leader: Option<SocketAddr>, tls: &Path) -> Plan<Option<Duration>> {
+fn renew_if_due(
+    facts: &Facts,
+    leader: Option<SocketAddr>,
+    trust: Option<&Trust>,
+    tls: &Path,
+) -> Plan<Option<Duration>> {
+    if let Some(trust) = trust
+        && facts.identity(tls)?.accepts(trust)
+    {
+        facts.once(action::trust(tls, trust))?;
+    }
     let Some(due) = facts.identity(tls)?.renewal_time() else { return Ok(None) };
     if let Ok(left) = due.duration_since(facts.now()?) {
         return Ok(Some(left));

@@ -90,8 +90,7 @@ impl Backups {
         let thin = |facts: &Facts| {
             let Ok(Some((retention, _))) = schedule(facts).caught()? else { return Ok(POLL_INTERVAL) };
             let mut pause = POLL_INTERVAL;
-            // The default directory may have backups from before the setting.
-            for shelf in [Shelf::of(facts)?, Shelf::at(facts, Path::new(""))?] {
+            for shelf in Shelf::all(facts)? {
                 if let Err(error) = shelf.thin(facts, retention, facts.now()?, 0).caught()? {
                     facts.report(Event::Failure(format!(
                         "cannot remove old backups from {}: {error}",
@@ -126,6 +125,11 @@ pub(crate) struct Shelf {
 impl Shelf {
     pub(crate) fn of(facts: &Facts) -> Plan<Self> {
         Self::at(facts, Path::new(facts.settings()?.of(BACKUP_DIR)))
+    }
+
+    /// With the default directory, which may have backups from before the setting.
+    pub(crate) fn all(facts: &Facts) -> Plan<[Self; 2]> {
+        Ok([Self::of(facts)?, Self::at(facts, Path::new(""))?])
     }
 
     /// A relative `setting` means the default directory.
