@@ -6,7 +6,7 @@
 //! | `volumes` | a volume as a directory of the cluster; it knows no Kubernetes |
 //! | `node` | CSI's Identity and Node services |
 //! | `mounter` | owns the mount processes of a node |
-//! | `setup` | the certificates of the chart's own servers |
+//! | `setup` | the certificates of the chart's own servers, and their rotation |
 //! | `disk_check` | keeps those servers from starting on the wrong disks |
 //! | `updater` | replaces servers and mounters after an upgrade |
 

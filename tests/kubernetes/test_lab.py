@@ -150,6 +150,27 @@ def test_a_writer_sees_no_error_during_upgrades_and_restarts():
     delete("pod/writer", "pvc/written")
 
 
+def test_the_authority_is_replaced_under_a_writer():
+    def authorities():
+        return {get("-n", "zabfs", "secret", f"zabfs-{name}")["data"]["ca.pem"] for name in ("controller", "node")}
+
+    start(claim("written"), pod("writer", "written", "node2", WRITER))
+    before, pods = authorities(), {component: uids(component) for component in ("server", "mounter")}
+    kubectl("-n", "zabfs", "exec", "zabfs-server-0", "-c", "data", "--", "cp", "-rL", "/etc/zabfs/admin/tls", "/tmp/old")
+    follow("Replacing the authority")
+    assert len(authorities()) == 1 and authorities() != before
+    writer_goes_on()
+    assert pods == {component: uids(component) for component in pods}
+    with pytest.raises(AssertionError, match="has been replaced"):
+        zabfs("status", "--identity", "/tmp/old")
+    after = authorities()
+    helm("upgrade", "--reuse-values", "--wait", "--wait-for-jobs")
+    assert authorities() == after
+    delete("pod/writer", "pvc/written")
+    start(claim("later"), pod("later", "later", "node1", "sleep 1000"))
+    delete("pod/later", "pvc/later")
+
+
 def test_an_upgrade_that_could_not_work_changes_nothing():
     for change in ("servers.replicas=1", "servers.size=1Ti", "volumeRoot=/k", "driverName=d", "storageClass.parameters.pool=data", "fullnameOverride=a"):
         with pytest.raises(AssertionError, match="cannot be changed from"):

@@ -41,6 +41,13 @@ servers:
   rescueImage: ""
   # Let servers on empty disks begin a cluster although PersistentVolumes of this driver exist.
   allowNewCluster: false
+  authority:
+    # Raising this replaces the certificate authority.
+    generation: 0
+    # Its key is stolen: the cluster stops until the pods have their new certificates, and mounts lose their sessions.
+    compromised: false
+    # Hosts and certificates that the rotation does not wait for.
+    without: []
   # Of each of the two servers. They request 250m and 256Mi unless this has a request or a limit for that resource.
   resources: {}
   priorityClassName: system-cluster-critical

@@ -173,7 +173,8 @@ impl Records {
     }
 
     pub(super) fn set_identity(&self, files: &BTreeMap<String, String>) -> io::Result<()> {
-        for name in IDENTITY_FILES {
+        // `ca.pem` comes last, since it shows that the copy has followed a rotation.
+        for name in IDENTITY_FILES.into_iter().rev() {
             let path = self.identity().join(name);
             if fs::read_to_string(&path).ok().as_ref() != Some(&files[name]) {
                 write(&path, files[name].as_bytes())?;

@@ -10,6 +10,7 @@ use crate::mounts::{self, Device};
 use anyhow::Context as _;
 use fs_client::client::Client;
 use protocol::Errno;
+use protocol::identity::Trust;
 use protocol::text::escape;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -129,6 +130,21 @@ impl Plugin {
         records.set_identity(&files)?;
         let servers = servers.map_or_else(|| parse_servers(&self.access.servers), Ok)?;
         Ok(Access { servers: servers.join(","), identity: records.identity() })
+    }
+
+    /// Gives a running mount the files of the nodes' Secret, if that has a later `ca.pem`.
+    pub(super) fn follow_rotation(&self, records: &Records, staged: &Staged) -> anyhow::Result<()> {
+        let read = |dir: &std::path::Path| protocol::text::read(&dir.join("ca.pem")).ok();
+        let Some((own, copy)) = read(&self.access.identity).zip(read(&records.identity())) else {
+            return Ok(());
+        };
+        if staged.credentials.is_none()
+            && own != copy
+            && Trust::from_pem(&own)?.succeeds(&Trust::from_pem(&copy)?)
+        {
+            self.access_of(records, staged)?;
+        }
+        Ok(())
     }
 
     /// Ends the volume's mount, after it has committed or saved its work.

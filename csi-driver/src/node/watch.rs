@@ -78,6 +78,9 @@ impl Watch {
         let were_bound = std::mem::take(&mut self.bound);
         for records in volumes {
             let Ok(Some(staged)) = records.staged() else { continue };
+            if let Err(error) = self.plugin.follow_rotation(&records, &staged) {
+                tracing::warn!("cannot give {} its new certificate: {error:#}", escape(&staged.directory));
+            }
             let mut is_used = false;
             let started = records.started().ok().flatten().unwrap_or_default();
             let is_doomed = started.mounter.ending_mark(&self.plugin.dir).exists();

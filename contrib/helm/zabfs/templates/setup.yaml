@@ -14,6 +14,15 @@ spec:
         - --name={{ include "zabfs.name" $ }}
         - --hosts={{ include "zabfs.hosts" . }}
         - --root={{ .Values.volumeRoot }}
+        {{- with .Values.servers.authority }}
+        {{- if .generation }}
+        - --authority-generation={{ int .generation }}
+        - {{ printf "--without=%s" (join "," .without) | replace "$" "$$" | quote }}
+        {{- if .compromised }}
+        - --compromised
+        {{- end }}
+        {{- end }}
+        {{- end }}
       env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
@@ -33,12 +42,12 @@ metadata:
   name: {{ include "zabfs.name" $ }}-setup
 ---
 {{ include "zabfs.binding" (list . "setup" "Role") }}
-# It can replace no Secret.
+# It changes a Secret only for a rotation.
 rules:
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - apiGroups: [""]
     resources: [secrets]
-    verbs: [get]
+    verbs: [get{{ if (.Values.servers.authority).generation }}, update{{ end }}]
     resourceNames:
       {{- range list "authority" "servers" "controller" "node" }}
       - {{ include "zabfs.name" $ }}-{{ . }}

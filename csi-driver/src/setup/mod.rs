@@ -6,8 +6,10 @@
 //! | `NAME-servers` | `cluster.json`, and the certificates of the servers and the administrator |
 //! | `NAME-controller`, `NAME-node` | one certificate each, limited to the directory of the volumes |
 //!
-//! The first is made in one step, and the others follow from it. None is ever replaced, and Helm owns none.
+//! The first is made in one step, and the others follow from it. Only a [rotation] changes them, and Helm owns none.
 //! The servers' claims are marked once their disks have a cluster, and get no other authority afterwards.
+
+mod rotation;
 
 use crate::access::{Access, IDENTITY_FILES, METADATA_PORT};
 use crate::events::{self, Events};
@@ -29,6 +31,8 @@ const DATA_PORT: u16 = 7201;
 const CLUSTER_FILE: &str = "cluster.json";
 /// The annotation of a server's claim that has the cluster's id.
 const CLUSTER_MARK: &str = "zabfs/cluster";
+/// The Secrets that follow from the authority's.
+const DERIVED: [&str; 3] = ["servers", "controller", "node"];
 const CONNECT_PAUSE: Duration = Duration::from_secs(2);
 /// Servers that take longer to answer cause Events.
 const START_TIME: Duration = Duration::from_secs(45);
@@ -56,6 +60,8 @@ pub(crate) struct Arguments {
     /// The program that makes the certificates
     #[arg(long, value_name = "PROGRAM", default_value = "zabfs")]
     zabfs: PathBuf,
+    #[command(flatten)]
+    rotation: rotation::Rotation,
 }
 
 pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
@@ -68,6 +74,8 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let events = Events::new(Some(client), "zabfs-setup", &arguments.pod);
     let set_up = async {
         let files = arguments.ensure_secrets(&secrets, &claims).await?;
+        arguments.rotate(&secrets, async |cause| events.warn(&pod, "RotationWaits", &cause).await).await?;
+        let files = secrets.get(&format!("{}-servers", arguments.name)).await?.data.unwrap_or(files);
         arguments
             .prepare_root(&files, async |cause| events.warn(&pod, "ClusterUnreachable", &cause).await)
             .await?;
@@ -125,7 +133,7 @@ impl Arguments {
                 .with_context(|| format!("cannot create the Secret {}", name(part)))
         };
         let mut missing = Vec::new();
-        for part in ["servers", "controller", "node"] {
+        for part in DERIVED {
             missing.extend(read(part).await?.is_none().then_some(part));
         }
         // An administrator may keep the authority elsewhere once the others exist.
@@ -147,7 +155,7 @@ impl Arguments {
             for part in missing {
                 let mut files =
                     if part == "servers" { all.clone() } else { below(&all, &format!("{part}_tls_")) };
-                files.retain(|key, _| !key.starts_with("ca_"));
+                files.retain(|key, _| !["ca_", "new-ca_"].iter().any(|private| key.starts_with(private)));
                 create(part, &files).await?;
             }
         }
