@@ -88,6 +88,7 @@ lost_site() {
     zabfs quota remove /home; zabfs snapshot import new/restored/$top/home /home --unmarked
     diff -r new/home new/projects/home; is "$(lsattr new/home/sealed | cut -d ' ' -f 1 | tr -d -)" i
 
+    setfacl -m u:77:r restored/$top/added; fails 'added: it has extended attributes that' zabfs snapshot import restored/$top /again --dry-run
     truncate -s 1 restored/$top/report.txt; fails 'bytes in files' zabfs snapshot import restored/$top /again --dry-run
     rm restored/$top/home/fast; setfattr -x user.zabfs.properties restored/$top/buckets/photos/cat
     fails 'home: it has 1 of its 2 entries' zabfs snapshot import restored/$top /again --dry-run

@@ -77,7 +77,15 @@ impl Entry {
 
     /// What a backup program has dropped of this inode, which has these entries.
     pub(super) fn gaps(&self, tree: &mut Tree, entries: &[TreePath]) -> Vec<String> {
-        let Some((manifest, xattrs)) = &self.manifest else { return Vec::new() };
+        let Some((manifest, xattrs)) = &self.manifest else {
+            let has_extra = self.origin == Origin::Restored
+                && self.node == Node::File
+                && !self.attributes.xattrs.is_empty();
+            return Vec::from_iter(
+                has_extra
+                    .then(|| format!("it has extended attributes that the backup lacks; {}", origin::EXTRA)),
+            );
+        };
         let mut found = Manifest {
             xattrs: *xattrs as u64,
             entries: entries.len() as u64,

@@ -62,7 +62,10 @@ fn identify_mirror(tree: &Tree, reporter: &mut Reporter<'_>) -> Result<String> {
     Ok(format!("{} {}", snapshot.cluster, snapshot.id))
 }
 
-/// What a restored inode lacks, by its manifest and the same counts of what is `found`.
+/// The cure for something that the backup does not have.
+pub(super) const EXTRA: &str = "restore into an empty directory that has no default ACL";
+
+/// How a restored inode differs from the backup, by its manifest and the same counts of what is `found`.
 pub(super) fn gaps(manifest: &[u8], found: &Manifest) -> Vec<String> {
     let Some(wanted) = Manifest::decode(manifest) else {
         return vec!["its manifest is damaged, or of a newer release".into()];
@@ -85,8 +88,11 @@ pub(super) fn gaps(manifest: &[u8], found: &Manifest) -> Vec<String> {
         ),
         (found.bytes, wanted.bytes, "bytes in files; has the restore finished without an error?"),
     ];
-    let lacking = counts.into_iter().filter(|(found, wanted, _)| found < wanted);
-    lacking.map(|(found, wanted, what)| format!("it has {found} of its {wanted} {what}")).collect()
+    let describe = |(found, wanted, what): (u64, u64, &str)| match what.split(';').next() {
+        Some(noun) if found > wanted => format!("it has {found} instead of {wanted} {noun}; {EXTRA}"),
+        _ => format!("it has {found} of its {wanted} {what}"),
+    };
+    counts.into_iter().filter(|(found, wanted, _)| found != wanted).map(describe).collect()
 }
 
 #[cfg(test)]
@@ -94,14 +100,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_count_that_falls_short_is_a_gap() {
+    fn each_count_that_differs_is_a_gap() {
         let found = Manifest { xattrs: 2, entries: 5, unusual: 1, bytes: 90, origin: None };
-        assert!(gaps(b"1 2 5 1 90", &found).is_empty() && gaps(b"1 1 4 0 80", &found).is_empty());
+        assert!(gaps(b"1 2 5 1 90", &found).is_empty());
         for (manifest, words) in [
             ("1 3 5 1 90", "2 of its 3 extended"),
             ("1 2 6 1 90 top", "5 of its 6 entries"),
             ("1 2 5 3 90", "1 of its 3 symbolic"),
             ("1 2 5 1 99", "90 of its 99 bytes"),
+            ("1 2 4 1 90", "5 instead of 4 entries; restore into an empty"),
             ("2 0 0 0 0", "newer release"),
         ] {
             assert!(
