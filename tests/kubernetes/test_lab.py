@@ -156,13 +156,15 @@ def test_the_authority_is_replaced_under_a_writer():
 
     start(claim("written"), pod("writer", "written", "node2", WRITER))
     before, pods = authorities(), {component: uids(component) for component in ("server", "mounter")}
-    kubectl("-n", "zabfs", "exec", "zabfs-server-0", "-c", "data", "--", "cp", "-rL", "/etc/zabfs/admin/tls", "/tmp/old")
+    # The image has only a shell.
+    copy = 'cd /etc/zabfs/admin/tls; for f in *.pem; do while read -r line; do echo "$line"; done <$f >/tmp/$f; done'
+    kubectl("-n", "zabfs", "exec", "zabfs-server-0", "-c", "data", "--", "sh", "-ec", copy)
     follow("Replacing the authority")
     assert len(authorities()) == 1 and authorities() != before
     writer_goes_on()
     assert pods == {component: uids(component) for component in pods}
     with pytest.raises(AssertionError, match="has been replaced"):
-        zabfs("status", "--identity", "/tmp/old")
+        zabfs("status", "--identity", "/tmp")
     after = authorities()
     helm("upgrade", "--reuse-values", "--wait", "--wait-for-jobs")
     assert authorities() == after

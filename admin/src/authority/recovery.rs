@@ -4,29 +4,26 @@
 //! a majority of the metadata servers, which then elect a leader among themselves. Zab keeps every committed change.
 
 use super::files::{self, PENDING, trust_of};
-use super::{Flags, KEY, Place, laggards};
+use super::{Flags, KEY, Place, SEARCH_TIMEOUT, laggards};
 use crate::event::Event;
 use crate::journal::Entry;
 use crate::plan::{Catch as _, Facts, Plan, Procedure, action, enter};
-use protocol::identity::TrustState;
+use protocol::identity::{PeerIdentity, TrustState};
 use protocol::text::escape_path;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use std::time::Duration;
 
 pub(super) const COMMAND: &str = "cert rotate-ca --compromised";
-/// For one look for a leader.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 enum Stage {
     /// The new authority is made, unless the operator has brought one.
     #[default]
     Begin,
-    /// It certifies this machine, and then takes its place in the cluster.
-    Replace,
-    /// The other servers return. With the names of the S3 access keys.
-    Gather(Vec<String>),
+    /// The one with this number certifies this machine, and then takes its place in the cluster.
+    Replace(u32),
+    /// The other servers return. With that number, and the names of the S3 access keys.
+    Gather(u32, Vec<String>),
 }
 
 #[derive(Clone)]
@@ -36,6 +33,23 @@ struct Recovery {
     /// The directory of the new authority.
     pending: PathBuf,
     stage: Stage,
+    /// See [`Place::is_complete`].
+    was_complete: bool,
+}
+
+/// The recorded stage, and whether a later authority has made that obsolete.
+fn recorded(facts: &Facts, place: &Place) -> Plan<(Stage, bool)> {
+    let stage = facts.unfinished()?.iter().find_map(|entry| entry.intent_of(COMMAND)).unwrap_or_default();
+    Ok(match stage {
+        Stage::Replace(number) | Stage::Gather(number, _) if number < place.newest(facts)? => {
+            (Stage::Begin, true)
+        }
+        stage => (stage, false),
+    })
+}
+
+pub(super) fn is_unfinished(facts: &Facts, place: &Place) -> Plan<bool> {
+    Ok(!matches!(recorded(facts, place)?.0, Stage::Begin))
 }
 
 pub(super) fn begin(facts: &Facts, flags: Flags, place: Place) -> Plan<Box<dyn Procedure>> {
@@ -45,22 +59,25 @@ pub(super) fn begin(facts: &Facts, flags: Flags, place: Place) -> Plan<Box<dyn P
         _ => fail!("run this on a machine with a metadata server, or give the --dir of 'zabfs init'"),
     };
     let pending = home.join(PENDING);
-    let stage = facts.unfinished()?.iter().find_map(|entry| entry.intent_of(COMMAND)).unwrap_or_default();
+    let (stage, is_obsolete) = recorded(facts, &place)?;
+    let was_complete = match stage {
+        Stage::Replace(number) | Stage::Gather(number, _) => {
+            place.is_complete(facts, number, flags.without.clone())?
+        }
+        Stage::Begin => false,
+    };
     if matches!(stage, Stage::Begin)
         && let Some(brought) = files::read(facts, &pending)?
     {
-        let (trust, own) =
-            (trust_of(&brought)?, files::latest_trust(facts, std::slice::from_ref(&place.admin))?);
-        let cluster = protocol::identity::PeerIdentity::from_pem(&brought.certificate)?.cluster;
+        let (trust, cluster) = (trust_of(&brought)?, PeerIdentity::from_pem(&brought.certificate)?.cluster);
+        let is_new = trust.newest() > place.newest(facts)?;
         ensure!(
-            cluster == place.cluster
-                && !trust.is_rotating()
-                && own.is_none_or(|own| own.fingerprint(trust.newest()).is_none()),
+            cluster == place.cluster && if is_new { !trust.is_rotating() } else { is_obsolete },
             "{} has no new authority for this cluster; remove it",
             escape_path(&pending)
         );
     }
-    Ok(Box::new(Recovery { flags, place, pending, stage }))
+    Ok(Box::new(Recovery { flags, place, pending, stage, was_complete }))
 }
 
 impl Recovery {
@@ -75,21 +92,46 @@ impl Recovery {
     }
 
     fn make_authority(&self, facts: &Facts) -> Plan {
-        if files::read(facts, &self.pending)?.is_none() {
-            let after = files::latest_trust(facts, &self.own_dirs(facts)?)?.map_or(0, |own| own.newest());
-            facts.once(action::write_authority(
-                &self.pending,
-                files::generate(facts, self.place.cluster, after, None)?,
-            ))?;
-        }
+        let after = files::latest_trust(facts, &self.own_dirs(facts)?)?.map_or(0, |own| own.newest());
+        let authority = match files::read(facts, &self.pending)? {
+            Some(brought) if trust_of(&brought)?.newest() > self.place.newest(facts)? => brought,
+            _ => {
+                let new = files::generate(facts, self.place.cluster, after, None)?;
+                self.discard_pending(facts)?;
+                facts.once(action::write_authority(&self.pending, new)).map(|()| new.clone())?
+            }
+        };
         facts.once(action::sync(&self.pending))?;
-        self.enter(Stage::Replace)
+        self.enter(Stage::Replace(trust_of(&authority)?.newest()))
     }
 
-    fn replace(&self, facts: &Facts) -> Plan {
+    fn discard_pending(&self, facts: &Facts) -> Plan {
+        files::discard_pending(facts, self.pending.parent().unwrap_or(&self.pending))
+    }
+
+    /// Lists the certificates that are here, if the site's list was lost with its key.
+    fn list_issued(&self, facts: &Facts, site: &std::path::Path) -> Plan {
+        let (list, mut lines) = (site.join(files::CURRENT).join("issued"), String::new());
+        if facts.exists(&list)? {
+            return Ok(());
+        }
+        for tls in files::issued_below(facts, site, self.place.cluster)? {
+            lines.extend(
+                facts.holder(&tls)?.map(|holder| format!("{} {} {}\n", holder.role, holder.id, holder.name)),
+            );
+        }
+        facts.correct(action::write(&list, lines))
+    }
+
+    fn replace(&self, facts: &Facts, number: u32) -> Plan {
         let Some(authority) = files::read(facts, &self.pending)? else { return self.enter(Stage::Begin) };
+        // Two machines have each made one, and the operator has chosen the other's.
+        if trust_of(&authority)?.newest() != number {
+            return self.enter(Stage::Replace(trust_of(&authority)?.newest()));
+        }
         if let Some(site) = &self.place.site {
             facts.once(action::write_authority(&site.join(files::CURRENT), &authority))?;
+            self.list_issued(facts, site)?;
         }
         self.own_dirs(facts)?.iter().try_for_each(|tls| files::recertify(facts, tls, &authority, true))?;
         facts.done("The certificates here have new keys and a new authority, and trust no other.")?;
@@ -101,7 +143,7 @@ impl Recovery {
         }
         if facts.machine_if_any()?.is_some() && facts.cluster_file()?.metadata.len() > 1 {
             facts.report(Event::Notice(format!(
-                "First copy {} to the same place on the other machines with a metadata server. Then run this command there too.",
+                "Each other machine with a metadata server needs a copy of {} at the same place, and only then this command.",
                 escape_path(&self.pending)
             )))?;
         }
@@ -111,7 +153,7 @@ impl Recovery {
             cluster.recover(stored.is_some().then(|| authority.clone()), authority.ticket_secret())
         };
         match cluster.trust().and_then(recover).caught()? {
-            Ok(keys) => self.enter(Stage::Gather(keys.clone())),
+            Ok(keys) => self.enter(Stage::Gather(number, keys.clone())),
             Err(_) if !cluster.health().caught()?.is_ok_and(|status| status.is_leaders()) => {
                 laggards::wait_for(
                     facts,
@@ -124,14 +166,17 @@ impl Recovery {
     }
 
     fn gather(&self, facts: &Facts, access_keys: &[String]) -> Plan {
-        files::discard_pending(facts, self.pending.parent().unwrap_or(&self.pending))?;
-        facts.done("The cluster has the new authority and a new secret for tickets. All tokens and clients' sessions have ended.")?;
+        self.discard_pending(facts)?;
         if !access_keys.is_empty() {
             facts.warn(format_args!(
                 "the thief has the secrets of these S3 access keys; replace each with 'zabfs s3 key': {}",
                 laggards::list(access_keys)
             ))?;
         }
+        if self.was_complete {
+            return self.enter(Stage::Begin);
+        }
+        facts.done("The cluster has the new authority and a new secret for tickets. All tokens and clients' sessions have ended.")?;
         if facts.cluster().trust()?.is_some() {
             let notice = "Run 'zabfs token create --uses N' here, and 'zabfs join TOKEN' on each other machine that you trust.";
             facts.report(Event::Notice(notice.into()))?;
@@ -143,19 +188,29 @@ impl Recovery {
         let mut everyone: TrustState = goal;
         everyone.oldest = 0;
         let mut locked_out = facts.cluster().unrenewed(everyone)?.clone();
-        let own = facts.machine_if_any()?.map(|machine| &machine.name);
-        locked_out.retain(|laggard| Some(&laggard.host) != own);
+        // A machine whose servers are back may not have checked in yet.
+        let hosts = facts.cluster().hosts()?;
+        let is_back = |host| {
+            hosts.data.values().chain(hosts.metadata.values()).any(|own| *own == host)
+                && !self.flags.without.contains(&host)
+        };
+        locked_out.retain(|laggard| !is_back(laggard.host.clone()));
         laggards::tell_return(facts, &laggards::names(&locked_out))?;
         facts.done(
             "Look for the thief's changes in 'zabfs cert list', 'zabfs metadata list', 'zabfs config list' and 'zabfs events', change the \
-             passwords in ZooKeeper's ACLs, and make a new backup.",
+             passwords in ZooKeeper's ACLs, make a new backup, and export the key again.",
         )
     }
 }
 
 impl Procedure for Recovery {
     fn describe(&self) -> String {
-        "a new authority would take the place of the old one at once, and the cluster would stop until its servers have it".into()
+        match self.stage {
+            Stage::Begin => "a new authority would take the place of the old one at once, and the cluster would stop until its servers have it",
+            _ if self.was_complete => "only the record of a complete replacement would be removed",
+            _ => "the unfinished replacement would go on",
+        }
+        .into()
     }
 
     fn entry(&self) -> Option<Entry> {
@@ -164,9 +219,10 @@ impl Procedure for Recovery {
 
     fn next(&self, facts: &Facts) -> Plan {
         match &self.stage {
+            Stage::Begin if self.was_complete => super::nothing_replaced(),
             Stage::Begin => self.make_authority(facts),
-            Stage::Replace => self.replace(facts),
-            Stage::Gather(access_keys) => self.gather(facts, access_keys),
+            Stage::Replace(number) => self.replace(facts, *number),
+            Stage::Gather(_, access_keys) => self.gather(facts, access_keys),
         }
     }
 }

@@ -1,7 +1,9 @@
 //! The authority of a restored cluster. A backup never brings back one that this machine has seen replaced.
 
 use super::files::{self, PENDING, trust_of};
+use super::laggards;
 use crate::plan::{Facts, Plan, action};
+use metadata_server::backup::inventory::Inventory;
 use protocol::access::AuthorityPem;
 use protocol::identity::{PeerIdentity, Trust};
 use protocol::text::escape_path;
@@ -13,16 +15,25 @@ pub(crate) fn newer_than(facts: &Facts, stored: &AuthorityPem, dirs: &[PathBuf])
     Ok(files::latest_trust(facts, dirs)?.filter(|seen| seen.newest() > newest))
 }
 
-/// Says what a restore will do about a newer authority, and checks the one that the operator has brought.
-pub(crate) fn check(facts: &Facts, stored: &AuthorityPem, dirs: &[PathBuf]) -> Plan {
-    let Some(seen) = newer_than(facts, stored, dirs)? else { return Ok(()) };
+/// Says what a restore will do about a newer authority, and checks the one that the operator has brought. Returns whether the other
+/// machines will have to join again.
+pub(crate) fn check(facts: &Facts, backup: &Inventory, dirs: &[PathBuf]) -> Plan<bool> {
+    let Some(stored) = &backup.authority else { return Ok(false) };
+    let Some(seen) = newer_than(facts, stored, dirs)? else { return Ok(false) };
+    if !backup.access_keys.is_empty() {
+        facts.warn(format_args!(
+            "the backup is from before the authority was replaced, and brings back these S3 access keys; if they were stolen, delete \
+             them before a gateway starts: {}",
+            laggards::list(&backup.access_keys)
+        ))?;
+    }
     let pending = facts.dir()?.join(PENDING);
     let Some(brought) = files::read(facts, &pending)? else {
         return facts.warn(format_args!(
             "the backup is older than the cluster's authority, so the restored cluster gets a new one, and the other machines need \
              'zabfs join TOKEN'. To keep the present one, first copy the directory ca of 'zabfs cert export-ca' to {}",
             escape_path(&pending)
-        ));
+        )).map(|()| true);
     };
     let [own, backups] =
         [&brought, stored].map(|pem| PeerIdentity::from_pem(&pem.certificate).map(|own| own.cluster));
@@ -31,7 +42,7 @@ pub(crate) fn check(facts: &Facts, stored: &AuthorityPem, dirs: &[PathBuf]) -> P
         "{} does not have the cluster's present authority; remove it",
         escape_path(&pending)
     );
-    Ok(())
+    Ok(trust_of(&brought)?.newest() > seen.newest())
 }
 
 /// The authority that takes the place of the backup's, if these identity directories have seen a later one.

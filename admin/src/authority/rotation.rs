@@ -34,11 +34,13 @@ struct Rotation {
     flags: Flags,
     place: Place,
     stage: Stage,
+    /// See [`Place::is_complete`].
+    was_complete: bool,
 }
 
 pub(super) fn begin(facts: &Facts, flags: Flags, place: Place, mode: Mode) -> Plan<Box<dyn Procedure>> {
     let stage = facts.unfinished()?.iter().find_map(|entry| entry.intent_of(COMMAND)).unwrap_or_default();
-    let mut rotation = Rotation { flags, place, stage };
+    let mut rotation = Rotation { flags, place, stage, was_complete: false };
     let trust = trust_of(&rotation.current(facts)?)?;
     rotation.stage = match rotation.stage {
         // A restore, or a run on another machine, has overtaken the recorded one.
@@ -46,6 +48,9 @@ pub(super) fn begin(facts: &Facts, flags: Flags, place: Place, mode: Mode) -> Pl
         Stage::Begin if trust.is_rotating() => Stage::Spread(trust.newest()),
         stage => stage,
     };
+    let left_out = if let Stage::Drop(_, left_out) = &rotation.stage { &left_out[..] } else { &[] };
+    rotation.was_complete = !matches!(rotation.stage, Stage::Begin)
+        && rotation.place.is_complete(facts, trust.newest(), [&rotation.flags.without, left_out].concat())?;
     if !matches!(rotation.stage, Stage::Drop(..)) {
         rotation.check_holders(facts, trust.goal(), mode)?;
     }
@@ -72,9 +77,8 @@ impl Rotation {
         };
         let found = match files::read(facts, &site.join(PENDING))? {
             Some(pending) => pending,
-            None => {
-                files::read(facts, &site.join(files::CURRENT))?.ok_or("the authority's files are gone")?
-            }
+            None => files::read(facts, &site.join(files::CURRENT))?
+                .ok_or("the authority's files are gone; give --compromised")?,
         };
         let trust = trust_of(&found)?;
         ensure!(
@@ -206,6 +210,9 @@ impl Rotation {
         let authority = files::alone(&self.successor(facts, number)?)?;
         self.write_files(facts, &authority, "Step 2 of 2: ca.pem has only the new authority.")?;
         laggards::until_reached(facts, &self.flags, trust_of(&authority)?.goal(), left_out)?;
+        if self.was_complete {
+            return enter(Self { stage: Stage::Begin, ..self.clone() });
+        }
         facts.done("The authority is replaced. Certificates of the old one are refused.")?;
         laggards::tell_return(facts, left_out)?;
         match &self.place.site {
@@ -221,6 +228,7 @@ impl Procedure for Rotation {
             Stage::Begin => {
                 "a new authority would renew every certificate, and then the old one would be refused".into()
             }
+            _ if self.was_complete => "only the record of a complete rotation would be removed".into(),
             _ => "the unfinished rotation would go on".into(),
         }
     }
@@ -231,6 +239,7 @@ impl Procedure for Rotation {
 
     fn next(&self, facts: &Facts) -> Plan {
         match &self.stage {
+            Stage::Begin if self.was_complete => super::nothing_replaced(),
             Stage::Begin => self.make_successor(facts),
             Stage::Spread(number) => self.spread(facts, *number),
             Stage::Drop(number, left_out) => self.drop_predecessor(facts, *number, left_out),

@@ -213,6 +213,7 @@ async fn send(endpoint: &Endpoint, servers: &[SocketAddr], request: Request, rea
             monitor::Request::Maintain { host, on } => {
                 monitor.maintain(&host, on, limit).await.map(|()| monitor::Reply::Done)?
             }
+            monitor::Request::Versions => monitor::Reply::Versions(monitor.versions(limit).await?),
             monitor::Request::Cold(request) => monitor::Reply::Cold(monitor.cold(request, limit).await?),
             other => unreachable!("no method of the client sends {other:?}"),
         }),

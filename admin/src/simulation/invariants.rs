@@ -129,13 +129,15 @@ impl World {
                     && ensemble.map().generation.number > 0
                     && ensemble.quorum.membership.voters.contains_key(&own.unwrap())
             }
-            Command::RotateAuthority { .. } => {
+            Command::RotateAuthority { without, .. } => {
                 let stored =
                     protocol::identity::Trust::from_pem(&self.ensemble().authority().unwrap().certificate)
                         .unwrap();
                 let is_current =
                     |server| self.trust_of(server).is_some_and(|(_, state)| state == stored.goal());
-                stored.oldest() > 0 && !stored.is_rotating() && self.servers().all(is_current)
+                stored.oldest() > 0
+                    && !stored.is_rotating()
+                    && self.servers().filter(|server| !without.contains(&server.duty.host)).all(is_current)
             }
             Command::Follow { .. } => {
                 following.is_none()

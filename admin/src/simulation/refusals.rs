@@ -473,3 +473,26 @@ fn a_rotation_tells_idle_machines_from_running_and_renewed_ones() {
     simulation.settle();
     simulation.says(0, &rotate(false, &["n3", "n4"]), "Locked out: n3.");
 }
+
+#[test]
+fn the_record_of_a_replacement_that_is_over_never_passes_for_a_new_one() {
+    let key = |simulation: &Rc<Simulation>| simulation.world.borrow_mut().ensemble().authority().unwrap().key;
+    for (is_compromised, last_effect) in [(false, "Finish"), (true, "Recover")] {
+        let (simulation, command) = (Simulation::cluster(2), rotate(is_compromised, &[]));
+        if is_compromised {
+            simulation.kill_at(0, &rotate(true, &["n2"]), last_effect);
+            simulation.must(1, &simulation.join(&[], &[]));
+        } else {
+            simulation.kill_at(0, &command, last_effect);
+        }
+        simulation.settle();
+        simulation.fails(0, &command, Incomplete, "has made no new authority");
+
+        // The authority in the record is retired by now.
+        let retired = key(&simulation);
+        simulation.must(1, &rotate(false, &[]));
+        let stolen = key(&simulation);
+        simulation.must(0, &rotate(is_compromised, if is_compromised { &["n2"] } else { &[] }));
+        assert!(![retired, stolen].contains(&key(&simulation)));
+    }
+}

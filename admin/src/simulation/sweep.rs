@@ -141,6 +141,8 @@ fn sweep(scenario: &Scenario, flaws: Flaws) -> Result<(), String> {
                 {
                     run.world.borrow_mut().systems[*system].is_served |= is_stopped;
                 }
+                // A rotation that finds its work done says that it has made no authority.
+                Some(Err(error)) if error.to_string().contains("was complete already") => {}
                 Some(Err(error)) => return Err(format!("{context}: the repetition fails: {error}")),
                 _ => {}
             }

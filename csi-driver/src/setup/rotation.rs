@@ -44,8 +44,11 @@ impl Arguments {
     /// Returns when the authority has the wanted generation.
     pub(super) async fn rotate(&self, api: &Api<Secret>, warn: impl AsyncFn(String)) -> anyhow::Result<()> {
         let (name, wanted) = (format!("{}-authority", self.name), self.rotation.authority_generation);
+        if wanted == 0 {
+            return Ok(());
+        }
         let mut changed = Instant::now();
-        while wanted > 0 {
+        loop {
             let mut secret =
                 api.get(&name).await.with_context(|| format!("a rotation needs the Secret {name}"))?;
             if secret.annotations().get(MARK).and_then(|done| done.parse().ok()) >= Some(wanted) {

@@ -3,7 +3,7 @@
 use super::BackupError;
 use super::fork::Fork;
 use super::succession::Succession;
-use crate::cluster::{access, history, machines};
+use crate::cluster::{access, history, machines, settings};
 use crate::disk_layer::{DiskLayer, StateFile};
 use crate::quorum::CheckpointJob;
 use crate::state::history::Aftermath;
@@ -95,6 +95,9 @@ impl<S: Storage> Builder<S> {
         self.transact(|prep| history::begin_aftermath(prep, &aftermath))?;
         if let Some(authority) = &succession.authority {
             self.transact(|prep| access::replace_authority(prep, authority))?;
+        }
+        if let Some(recipient) = &succession.backup_recipient {
+            self.transact(|prep| settings::rows::keep_recipient(prep, recipient))?;
         }
         if !hosts.is_empty() {
             self.transact(|prep| hosts.iter().try_for_each(|host| machines::maintain(prep, host, true)))?;

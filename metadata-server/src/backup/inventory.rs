@@ -29,6 +29,8 @@ pub struct Inventory {
     pub certificates: BTreeSet<String>,
     /// The addresses of the machines with data servers.
     pub addresses: BTreeSet<std::net::IpAddr>,
+    /// The names of the S3 access keys.
+    pub access_keys: Vec<String>,
     /// Newer metadata that the state is known to lack.
     pub(crate) witnessed: protocol::history::Mark,
 }
@@ -64,6 +66,9 @@ impl Inventory {
                 } else if let [key::CERTIFICATE, name @ ..] = &row[..] {
                     found.machines.extend(machine_of(&String::from_utf8_lossy(name)).map(str::to_owned));
                     found.certificates.insert(String::from_utf8_lossy(name).into_owned());
+                } else if row.starts_with(&[key::ACCESS_KEY]) {
+                    // A row begins with the name.
+                    found.access_keys.push(postcard::from_bytes(&value).map_err(undecodable)?);
                 } else if row == history {
                     let row: History = postcard::from_bytes(&value).map_err(undecodable)?;
                     found.witnessed = row.witness.map(|witness| witness.mark).unwrap_or_default();

@@ -28,6 +28,8 @@ pub struct Succession {
     pub reprieve_s: u32,
     /// The authority of the restored cluster, if the backup's has been replaced since.
     pub authority: Option<protocol::access::AuthorityPem>,
+    /// The setting `metadata_backup_recipient` of the restored cluster, instead of the backup's.
+    pub backup_recipient: Option<String>,
     /// The keys for an encrypted backup.
     pub keys: super::encryption::Keys,
 }

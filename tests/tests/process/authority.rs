@@ -110,19 +110,19 @@ fn theft(site: &Site<'_>) -> anyhow::Result<()> {
     client.run(&format!("zabfs join {token} --role client; mount -t zabfs node1:/ /mnt"))?;
     wait_until_grown(&node1)?;
     write(&client, "first")?;
+    node1.run("zabfs s3 key create known")?;
     encrypt(&node1)?;
     steal(&node1, "stolen")?;
-    node1.run("zabfs s3 key create known; zabfs token create --identity stolen/thief/tls >thiefs-token")?;
+    node1.run("zabfs token create --identity stolen/thief/tls >thiefs-token")?;
 
     node1.refuses("zabfs cert rotate-ca --compromised --timeout 1", "no majority")?;
     node1.refuses("zabfs cert rotate-ca", "--compromised' is unfinished")?;
     node1.run(&format!("cp -r /etc/zabfs/new-ca '{}'", node2.dir.display()))?;
-    node2.run("mv new-ca /etc/zabfs; zabfs cert rotate-ca --compromised --without node3 2>&1 | grep 'S3 access keys.*known'")?;
+    node2.run("mv new-ca /etc/zabfs; zabfs cert rotate-ca --compromised --without node3 >said 2>&1; grep 'S3 access keys.*known' said; grep 'Locked out: client, node3' said")?;
     let token = node2.run("zabfs token create --uses 2")?;
     node3.run(&format!("cp /etc/zabfs/admin/tls/key.pem old.key; zabfs join {token}; ! cmp -s old.key /etc/zabfs/admin/tls/key.pem"))?;
-    node1.run(
-        "zabfs cert rotate-ca --compromised | grep 'Locked out: client'; [ $(zabfs token list | wc -l) = 2 ]",
-    )?;
+    node1.refuses("zabfs cert rotate-ca --compromised", "was complete already")?;
+    node1.run("[ ! -e /etc/zabfs/new-ca ]; [ $(zabfs token list | wc -l) = 2 ]")?;
     refuse_thief(site, &node1, "stolen")?;
     // The mount that has run all along takes its new certificate.
     client.run(&format!("zabfs join {token}"))?;
@@ -134,9 +134,10 @@ fn theft(site: &Site<'_>) -> anyhow::Result<()> {
     node1.run("zabfs cert export-ca present; cp -r present/ca /etc/zabfs/new-ca")?;
     [&node2, &node3].iter().try_for_each(|node| node.run("zabfs machine restore --follow").map(drop))?;
     node1.run(
-        "zabfs machine restore meta.bak --key key --force; cmp present/ca/ca.pem /etc/zabfs/admin/tls/ca.pem",
+        "zabfs machine restore meta.bak --key key --force 2>&1 | grep 'S3 access keys.*known'; cmp present/ca/ca.pem /etc/zabfs/admin/tls/ca.pem",
     )?;
     node1.run("zabfs cert export-ca restored; cmp present/ca/ca.key restored/ca/ca.key")?;
+    node1.run(&format!("zabfs config get metadata_backup_recipient | grep {PUBLIC}"))?;
     wait_until_grown(&node1)?;
     refuse_thief(site, &node1, "stolen")?;
     verify(&client)
@@ -148,9 +149,9 @@ fn encrypt(host: &Host) -> anyhow::Result<()> {
         "echo {PRIVATE} >key; echo {OTHER} >other; {{ zabfs doctor || true; }} | grep 'not encrypted'"
     ))?;
     host.refuses(&format!("zabfs config set metadata_backup_recipient {PRIVATE}"), "not 'AGE-SECRET-KEY-…'")?;
-    host.run(&format!("zabfs config set metadata_backup_recipient {PUBLIC}"))?;
     // The leader serves two at once, and the first scheduled ones may be under way.
-    host.wait("zabfs metadata backup meta.bak | grep encrypted")?;
+    host.wait(&format!("zabfs metadata backup meta.bak --recipient {PUBLIC} | grep encrypted"))?;
+    host.run(&format!("zabfs config set metadata_backup_recipient {PUBLIC}"))?;
     host.run(
         "zabfs metadata backup meta.bak --verify --key key; zabfs config set metadata_backup_interval 2s",
     )?;
@@ -185,8 +186,8 @@ fn by_hand(scene: &Scene) -> anyhow::Result<()> {
         fails 'Read-only' zabfs fs mkdir /no --identity copy
         zabfs cert issue --dir "$ZABFS_DIR" --role client --name later; zabfs fs ls / --identity "$ZABFS_DIR/later/tls"
 
-        zabfs umount far; cp -r "$ZABFS_DIR/admin/tls" second
-        zabfs cert rotate-ca --compromised
+        zabfs umount far; cp -r "$ZABFS_DIR/admin/tls" second; rm -r "$ZABFS_DIR/ca"
+        zabfs cert rotate-ca --compromised; grep -q far "$ZABFS_DIR/ca/issued"
         zabfs fs cat /file | cmp - data"#,
         programs::zabfs_binary()?.display(),
         cluster.layout().dir().display()

@@ -23,6 +23,7 @@ use metadata_server::backup::encryption::Keys;
 use metadata_server::backup::succession::Succession;
 use protocol::history::Mark;
 use protocol::identity::Role;
+use protocol::settings::BACKUP_RECIPIENT;
 use protocol::text::escape_path;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -58,6 +59,8 @@ struct Restore {
     /// The value of `restarts` that makes the machine's servers read the new `cluster.json`.
     restarts: u32,
     is_new_system: bool,
+    /// The restored cluster gets an authority that no other machine has.
+    needs_joins: bool,
     stage: Stage,
 }
 
@@ -89,6 +92,7 @@ pub(crate) fn begin(facts: &Facts, flags: Flags, mode: Mode) -> Plan<Box<dyn Pro
         restarts: machine.map_or(0, |machine| machine.restarts).wrapping_add(1),
         began: timestamp(facts.now()?).seconds,
         file: None,
+        needs_joins: false,
         seen: Mark::default(),
         stage: Stage::Prepare,
         flags,
@@ -114,10 +118,11 @@ impl Restore {
         self.resume(facts)?;
         match &self.file {
             Some(file) => {
-                let backup = Backup::open(facts, file, &self.flags)?;
+                let flags = self.flags.clone();
+                let backup = Backup::open(facts, file, &flags)?;
                 backup.check(Some(&facts.cluster_file()?.cluster))?;
                 if matches!(self.stage, Stage::Prepare) {
-                    restored::check(facts, backup.authority, facts.identity_dirs()?)?;
+                    self.needs_joins = restored::check(facts, backup.inventory, facts.identity_dirs()?)?;
                 }
             }
             None => {
@@ -274,6 +279,9 @@ impl Restore {
         let mut succession = Succession::default();
         (succession.seen, succession.authority, succession.keys) =
             (self.seen, substitute, self.flags.keys.clone());
+        // The next backup must not be in clear because this one is older than the setting.
+        succession.backup_recipient =
+            Some(facts.settings()?.of(BACKUP_RECIPIENT).to_owned()).filter(|keys| keys != "off");
         if self.is_new_system {
             succession.revoked = new_system::former_certificates(&backup, &machine.name);
         }
@@ -323,6 +331,9 @@ impl Restore {
     fn gather(&self, facts: &Facts) -> Plan {
         restored::forget(facts)?;
         let gathered = gather::gather(facts, self.backup(facts)?.awaited()).caught()?;
+        if self.needs_joins {
+            facts.done("The authority is new, so no other machine comes back before 'zabfs token create' here and 'zabfs join TOKEN' there.")?;
+        }
         if self.is_new_system {
             // The servers go on, whatever is missing.
             super::setup::finish(facts)?;

@@ -79,7 +79,7 @@ pub(super) fn check(facts: &Facts, restore: &mut Restore) -> Plan {
     let (name, (ip, _)) = (site.machine_name(facts)?, site.own_address(facts, None)?);
     ensure!(!lost.contains(&name), "{name} is this machine, which is not lost");
     let holder = certificates::holder(&name, Role::Admin, backup.unused_id());
-    restored::check(facts, backup.authority, &stores)?;
+    restore.needs_joins = restored::check(facts, backup.inventory, &stores)?;
     let (mut probe, servers) =
         (facts.once(action::certify(backup.authority, &holder, None))?, guesses(&backup, site, ip));
     // Servers that have replaced the backup's authority would refuse it, and pass for stopped.

@@ -139,7 +139,7 @@ fn recovered(cx: &mut Context<'_>, is_new: bool) -> Flow {
         for client in Vec::from_iter(data.map(|(id, _)| *id)) {
             cx.replica.send(Message::Close { client, why: "the secret of the tickets is replaced" });
         }
-        let sessions: Vec<SessionId> = cx.replica.clocks.iter().map(|(id, _)| *id).collect();
+        let sessions: Vec<SessionId> = cx.replica.clocks.keys().copied().collect();
         sessions.into_iter().for_each(|session| _ = evict(cx, session));
     }
     let rows =

@@ -81,3 +81,9 @@ pub(crate) fn configure(txn: &mut dyn Transaction, name: &str, value: Option<&st
     }
     Ok(())
 }
+
+/// Sets the recipients of backups in a restored state, whatever its protocol version is.
+pub(crate) fn keep_recipient(txn: &mut dyn Transaction, recipient: &str) -> Result<()> {
+    txn.put(row(protocol::settings::BACKUP_RECIPIENT), encode(&recipient));
+    Ok(())
+}
