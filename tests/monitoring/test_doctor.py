@@ -29,7 +29,7 @@ def test_a_sound_cluster_passes():
 
     findings = eventually(doctor, is_complete)
     checks = {"kernel", "fuse", "file system", "buffers", "clock", "certificate", "reachability", "mtu", "cluster"}
-    assert {finding["check"] for finding in findings} == checks | {"mount"}
+    assert {finding["check"] for finding in findings} == checks | {"mount", "backups"}
 
 
 def test_the_kernel_is_judged_by_what_it_offers(monkeypatch):
