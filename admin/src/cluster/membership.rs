@@ -89,9 +89,17 @@ impl Change {
             None => "the change is not settled yet",
             // The reply to an earlier copy of the request may have been lost.
             Some(refused) if refused.passing || self.is_reached(facts, answer)? => &refused.why,
+            Some(refused) if self.is_returning(facts, answer)? => &refused.why,
             Some(refused) => fail!("{}", refused.why),
         };
         self.wait(facts, why)
+    }
+
+    /// Whether a voter to be bound is not in sync yet. If it has its old directory, it is about to follow.
+    fn is_returning(&self, facts: &Facts, servers: &MetadataServers) -> Plan<bool> {
+        let MetadataChange::Replace { id, address: None } = self.change else { return Ok(false) };
+        Ok(member(servers, id).is_some_and(|member| member.votes)
+            && !facts.cluster().leader()?.has_role(id.0, &["observer"]))
     }
 
     fn wait(&self, facts: &Facts, why: &str) -> Plan {

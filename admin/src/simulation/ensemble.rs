@@ -24,6 +24,8 @@ pub(super) struct Quorum {
     pub(super) membership: Membership,
     /// The servers that run, with their directories.
     present: BTreeMap<PeerId, DataUuid>,
+    /// Those that have connected to a leader in this tick, and are not in sync yet.
+    syncing: BTreeSet<PeerId>,
     pub(super) leader: Option<PeerId>,
     pub(super) last: Zxid,
     proposed: Vec<(Zxid, Bytes)>,
@@ -98,8 +100,9 @@ impl Broadcast for Quorum {
     fn peers(&self) -> Vec<PeerStatus> {
         let status = |id| {
             let uuid = self.present.get(&id);
-            let counts =
-                uuid.filter(|_| self.leader.is_some()).map(|uuid| self.membership.is_voter(id, *uuid));
+            let counts = uuid
+                .filter(|_| self.leader.is_some() && !self.syncing.contains(&id))
+                .map(|uuid| self.membership.is_voter(id, *uuid));
             PeerStatus { id, connected: uuid.is_some(), acknowledged: uuid.map(|_| self.last), counts }
         };
         self.membership.members().filter(|id| Some(*id) != self.leader).map(status).collect()
@@ -193,6 +196,8 @@ impl Ensemble {
 
     /// Lets time pass, and holds an election if the leader is gone or `is_deposed`. Returns whether the leader is new.
     pub(super) fn tick(&mut self, now: Now, present: BTreeMap<PeerId, DataUuid>, is_deposed: bool) -> bool {
+        self.quorum.syncing =
+            present.keys().filter(|id| !self.quorum.present.contains_key(id)).copied().collect();
         (self.now, self.quorum.present) = (now, present);
         let voting = self.quorum.voting(&self.quorum.membership);
         let voting = if voting.len() > self.quorum.membership.voters.len() / 2 { voting } else { Vec::new() };

@@ -373,6 +373,22 @@ fn changes_of_the_members_name_their_obstacle() {
 }
 
 #[test]
+fn a_moved_voter_is_waited_for_until_it_is_in_sync() {
+    let simulation = Simulation::cluster(3);
+    simulation.stop_serving(2, false);
+    simulation.pass(Duration::from_secs(1));
+    let move_to = |host: u8| {
+        change_members(MetadataChange::Replace {
+            id: MetadataServerId(3),
+            address: Some(([10, 0, 0, host], 7101).into()),
+        })
+    };
+    assert!(simulation.attempt(0, &move_to(33), Mode::Apply, None).result.unwrap().is_err());
+    simulation.stop_serving(2, true);
+    simulation.says(0, &move_to(3), "is replaced");
+}
+
+#[test]
 fn maintenance_blocks_no_writes() {
     let simulation = Simulation::cluster(3);
     let maintain = |host: &str| Command::Maintain { host: host.into(), on: true, force: false };
