@@ -69,7 +69,8 @@ impl Operator for Terminal {
             self.end_progress();
         }
         match event {
-            Event::Done(text) => println!("{text}"),
+            // `join` and `bootstrap` outlive the reader of their output.
+            Event::Done(text) => _ = writeln!(stdout(), "{text}"),
             Event::Checked(plan) => println!("The checks pass: {plan}. Nothing was changed."),
             Event::Notice(text) => eprintln!("{text}"),
             Event::Warning(text) | Event::Failure(text) => eprintln!("zabfs: warning: {text}"),
