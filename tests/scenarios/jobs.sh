@@ -145,4 +145,5 @@ dropped_links() {
     ln -s f a/e/one; ln -P a/e/one a/e/two; ln -s f a/e/marked; setfattr -h -n trusted.k -v v a/e/marked; ln -s f a/e/plain
     zabfs snapshot run /e --name j -- sh -c 'cp -a --no-preserve=links "$ZABFS_SNAPSHOT" copy'
     fails '1 of its 3 symbolic links' zabfs snapshot import copy /back --dry-run
+    chown -h 7 copy/plain; fails 'another owner' zabfs snapshot import copy /back --dry-run
 }

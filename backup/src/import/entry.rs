@@ -4,7 +4,7 @@ use super::origin::{self, Origin};
 use crate::local::{Handle, LOST_AND_FOUND, MARK_XATTR, RESERVED, Tree, is_local_xattr};
 use crate::step::{Attributes, Node, TreePath};
 use anyhow::Result;
-use fs_client::snapshot::portable::{MANIFEST_XATTR, Manifest};
+use fs_client::snapshot::portable::{self, MANIFEST_XATTR, Manifest};
 use protocol::snapshot::Property;
 use protocol::znode::Lifetime;
 use protocol::{EntryName, Timestamp};
@@ -91,11 +91,13 @@ impl Entry {
             entries: entries.len() as u64,
             unusual: 0,
             bytes: 0,
+            owners: 0,
             origin: None,
         };
         // An entry that cannot be read is named by itself.
         for path in entries {
             let Ok(stat) = tree.get(path).and_then(|handle| Ok(handle.stat()?)) else { continue };
+            found.owners = found.owners.wrapping_add(portable::owner(stat.st_uid, stat.st_gid));
             match FileType::from_raw_mode(stat.st_mode) {
                 FileType::RegularFile => found.bytes = found.bytes.wrapping_add(stat.st_size as u64),
                 FileType::Directory => {}

@@ -92,7 +92,10 @@ pub(super) fn gaps(manifest: &[u8], found: &Manifest) -> Vec<String> {
         Some(noun) if found > wanted => format!("it has {found} instead of {wanted} {noun}; {EXTRA}"),
         _ => format!("it has {found} of its {wanted} {what}"),
     };
-    counts.into_iter().filter(|(found, wanted, _)| found != wanted).map(describe).collect()
+    let has_other_owners = found.entries == wanted.entries && found.owners != wanted.owners;
+    let owners = has_other_owners
+        .then(|| "some of its entries have another owner or group; restore as root, by numbers".to_owned());
+    counts.into_iter().filter(|(found, wanted, _)| found != wanted).map(describe).chain(owners).collect()
 }
 
 #[cfg(test)]
@@ -101,15 +104,16 @@ mod tests {
 
     #[test]
     fn each_count_that_differs_is_a_gap() {
-        let found = Manifest { xattrs: 2, entries: 5, unusual: 1, bytes: 90, origin: None };
-        assert!(gaps(b"1 2 5 1 90", &found).is_empty());
+        let found = Manifest { xattrs: 2, entries: 5, unusual: 1, bytes: 90, owners: 0, origin: None };
+        assert!(gaps(b"1 2 5 1 90 0", &found).is_empty());
         for (manifest, words) in [
-            ("1 3 5 1 90", "2 of its 3 extended"),
-            ("1 2 6 1 90 top", "5 of its 6 entries"),
-            ("1 2 5 3 90", "1 of its 3 symbolic"),
-            ("1 2 5 1 99", "90 of its 99 bytes"),
-            ("1 2 4 1 90", "5 instead of 4 entries; restore into an empty"),
-            ("2 0 0 0 0", "newer release"),
+            ("1 3 5 1 90 0", "2 of its 3 extended"),
+            ("1 2 6 1 90 7 top", "5 of its 6 entries"),
+            ("1 2 5 3 90 0", "1 of its 3 symbolic"),
+            ("1 2 5 1 99 0", "90 of its 99 bytes"),
+            ("1 2 4 1 90 0", "5 instead of 4 entries; restore into an empty"),
+            ("1 2 5 1 90 7", "another owner"),
+            ("2 0 0 0 0 0", "newer release"),
         ] {
             assert!(
                 matches!(&gaps(manifest.as_bytes(), &found)[..], [gap] if gap.contains(words)),

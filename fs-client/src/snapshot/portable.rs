@@ -44,23 +44,31 @@ pub struct Manifest {
     pub unusual: u64,
     /// The sizes of the regular files among them, summed modulo 2⁶⁴.
     pub bytes: u64,
+    /// The [`owner`] of each entry, summed modulo 2⁶⁴.
+    pub owners: u64,
     /// At the top of the tree: the ids of the cluster and the snapshot.
     pub origin: Option<String>,
 }
 
+/// An entry's share of [`Manifest::owners`].
+pub fn owner(uid: u32, gid: u32) -> u64 {
+    (u64::from(uid) << 32) | u64::from(gid)
+}
+
 impl Manifest {
-    /// `1 XATTRS ENTRIES UNUSUAL BYTES [ORIGIN]`, where 1 is the format.
+    /// `1 XATTRS ENTRIES UNUSUAL BYTES OWNERS [ORIGIN]`, where 1 is the format.
     pub fn encode(&self) -> Vec<u8> {
         let origin = self.origin.as_ref().map(|origin| format!(" {origin}")).unwrap_or_default();
-        format!("1 {} {} {} {}{origin}", self.xattrs, self.entries, self.unusual, self.bytes).into_bytes()
+        format!("1 {} {} {} {} {}{origin}", self.xattrs, self.entries, self.unusual, self.bytes, self.owners)
+            .into_bytes()
     }
 
     /// `None` if the value is damaged, or of a newer release.
     pub fn decode(value: &[u8]) -> Option<Self> {
-        let mut words = str::from_utf8(value).ok()?.strip_prefix("1 ")?.splitn(5, ' ');
+        let mut words = str::from_utf8(value).ok()?.strip_prefix("1 ")?.splitn(6, ' ');
         let mut count = || words.next()?.parse().ok();
-        let (xattrs, entries, unusual, bytes) = (count()?, count()?, count()?, count()?);
-        Some(Self { xattrs, entries, unusual, bytes, origin: words.next().map(str::to_owned) })
+        let (xattrs, entries, unusual, bytes, owners) = (count()?, count()?, count()?, count()?, count()?);
+        Some(Self { xattrs, entries, unusual, bytes, owners, origin: words.next().map(str::to_owned) })
     }
 }
 
@@ -82,15 +90,22 @@ mod tests {
 
     #[test]
     fn a_manifest_has_a_fixed_form() {
-        let top =
-            Manifest { xattrs: 2, entries: 30, unusual: 4, bytes: 500, origin: Some("c0ffee 7".into()) };
-        for (manifest, text) in
-            [(top.clone(), "1 2 30 4 500 c0ffee 7"), (Manifest { origin: None, ..top }, "1 2 30 4 500")]
-        {
+        let top = Manifest {
+            xattrs: 2,
+            entries: 30,
+            unusual: 4,
+            bytes: 500,
+            owners: owner(1, 2),
+            origin: Some("c0ffee 7".into()),
+        };
+        for (manifest, text) in [
+            (top.clone(), "1 2 30 4 500 4294967298 c0ffee 7"),
+            (Manifest { origin: None, ..top }, "1 2 30 4 500 4294967298"),
+        ] {
             assert_eq!(manifest.encode(), text.as_bytes());
             assert_eq!(Manifest::decode(text.as_bytes()), Some(manifest));
         }
-        for wrong in ["", "1 2 30 4", "2 2 30 4 5", "1 -2 30 4 5", "1 2 x 4 5"] {
+        for wrong in ["", "1 2 30 4 5", "2 2 30 4 5 6", "1 -2 30 4 5 6", "1 2 x 4 5 6"] {
             assert_eq!(Manifest::decode(wrong.as_bytes()), None, "{wrong}");
         }
     }

@@ -1,7 +1,7 @@
 //! The extended attributes of a [`JobSnapshot`]. Most inodes have none, which one request finds out for a page of entries.
 
 use crate::meta::MetaFailure;
-use crate::snapshot::portable::{LOST, MANIFEST_XATTR, Manifest, RESERVED, escape};
+use crate::snapshot::portable::{self, LOST, MANIFEST_XATTR, Manifest, RESERVED, escape};
 use crate::snapshot::{JobSnapshot, SnapshotReader, UNEXPECTED};
 use protocol::meta::{MetaReply, ReadOp, XATTR_VALUE_MAX};
 use protocol::snapshot::{DESCRIBED_MAX, Described, PROPERTIES_XATTR, Property, Reply, Request};
@@ -99,20 +99,20 @@ impl JobXattrs {
         let described = self.describe(&[inode]).await?.pop().flatten().ok_or(Errno::ESTALE)?;
         let mut listing = if described.has_xattrs { self.contents(inode).await? } else { Vec::new() };
         // Linux allows no `user.` attribute on other kinds.
-        let (entries, (unusual, bytes)) = match described.attr.kind {
+        let (entries, (unusual, bytes, owners)) = match described.attr.kind {
             FileKind::Directory => (described.attr.size, self.tally(inode).await?),
-            FileKind::File if !listing.is_empty() => (0, (0, 0)),
+            FileKind::File if !listing.is_empty() => (0, (0, 0, 0)),
             _ => return Ok(listing),
         };
         let origin = (inode == directory).then(|| format!("{cluster} {snapshot}"));
-        let manifest = Manifest { xattrs: listing.len() as u64, entries, unusual, bytes, origin };
+        let manifest = Manifest { xattrs: listing.len() as u64, entries, unusual, bytes, owners, origin };
         listing.insert(0, (MANIFEST_XATTR.to_vec(), Value::Made(manifest.encode())));
         Ok(listing)
     }
 
-    /// [`Manifest::unusual`] and [`Manifest::bytes`], for the entries that have no manifest of their own.
-    async fn tally(&self, directory: InodeId) -> Result<(u64, u64), MetaFailure> {
-        let (mut count, mut bytes, mut next) = (0, 0_u64, Some(0));
+    /// [`Manifest::unusual`], [`Manifest::bytes`] and [`Manifest::owners`], for the entries that have no manifest of their own.
+    async fn tally(&self, directory: InodeId) -> Result<(u64, u64, u64), MetaFailure> {
+        let (mut count, mut bytes, mut owners, mut next) = (0, 0_u64, 0_u64, Some(0));
         while let Some(after) = next {
             let request = Request::Entries { snapshot: self.snapshot.id, directory, after };
             let Reply::Entries(page) = self.reader.ask(request).await? else { return Err(UNEXPECTED) };
@@ -124,10 +124,13 @@ impl JobXattrs {
                 let described = self.describe(some).await?.into_iter().flatten();
                 count += described.filter(|one| one.has_xattrs || one.attr.nlink > 1).count() as u64;
             }
+            for entry in &page.items {
+                owners = owners.wrapping_add(portable::owner(entry.attr.uid, entry.attr.gid));
+            }
             let files = page.items.iter().filter(|entry| entry.attr.kind == FileKind::File);
             (bytes, next) = (files.fold(bytes, |sum, file| sum.wrapping_add(file.attr.size)), page.next);
         }
-        Ok((count, bytes))
+        Ok((count, bytes, owners))
     }
 
     /// An inode's properties, and then its own attributes.
