@@ -92,7 +92,12 @@ impl BackupCommand {
             return Ok(());
         }
         let (summary, is_encrypted) = self.write()?;
-        let how = if is_encrypted { ", encrypted" } else { "" };
+        let how = match (is_encrypted, &self.from) {
+            (true, _) => ", encrypted",
+            // The cluster's setting does not apply.
+            (false, Some(_)) => ", in clear, since there is no --recipient",
+            (false, None) => "",
+        };
         let message = format!("{} is written: {summary}{how}", escape_path(&self.file));
         if output_path::is_stdout(&self.file) {
             eprintln!("{message}")

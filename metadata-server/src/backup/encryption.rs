@@ -272,7 +272,7 @@ impl<'a> BackupFile<'a> {
         let decrypted = Decryptor::new_buffered(self.input.take(bytes))
             .and_then(|file| file.decrypt(keys.0.iter().map(|key| &**key as &dyn Identity)));
         let reader = match decrypted {
-            Ok(stream) => BackupReader::new(Box::new(stream) as Box<dyn Read>, path)?,
+            Ok(stream) => BackupReader::new(Box::new(Authenticated(stream)) as Box<dyn Read>, path)?,
             Err(DecryptError::NoMatchingKeys) => {
                 return Err(locked("it is encrypted to another key than the one that was given"));
             }
@@ -305,6 +305,20 @@ impl<'a> BackupFile<'a> {
             bytes: self.opening.bytes + bytes + TRAILER_BYTES as u64,
             head: self.opening.head,
             rows,
+        })
+    }
+}
+
+/// The decrypted bytes. The key has been accepted by then, so a failure to decrypt is damage.
+struct Authenticated<R>(R);
+
+impl<R: Read> Read for Authenticated<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => {
+                io::Error::other("the key is right, but the file is damaged; use another one")
+            }
+            _ => error,
         })
     }
 }

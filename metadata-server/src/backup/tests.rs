@@ -224,6 +224,17 @@ fn damage_to_an_encrypted_backup_shows_without_its_key() {
 }
 
 #[test]
+fn damage_to_an_encrypted_backup_does_not_pass_for_a_wrong_key() {
+    let (dir, (private, public)) = (tempfile::tempdir().unwrap(), key_pair(false));
+    let (path, mut bytes) = (dir.path().join("backup"), encrypted(&public));
+    *bytes.iter_mut().nth_back(60).unwrap() ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    let read = BackupFile::open(&path).unwrap().read(&load_keys(dir.path(), &private).unwrap());
+    let error = read.and_then(|reader| reader.verify()).unwrap_err().to_string();
+    assert!(error.contains("the file is damaged"), "{error}");
+}
+
+#[test]
 fn mistaken_keys_are_refused_and_never_quoted() {
     let (dir, (private, public)) = (tempfile::tempdir().unwrap(), key_pair(false));
     let secret = private.lines().last().unwrap();

@@ -1,7 +1,7 @@
 //! Plain requests, whose list is closed.
 
 use crate::cluster::space::ClassSpace;
-use crate::cluster::{machines, map, placement, pools, status};
+use crate::cluster::{machines, map, placement, pools, settings, status};
 use crate::core::Turn;
 use crate::core::flow::{Flow, Resume};
 use crate::replica::{ClientId, Handover, Next, confirm, done, settle};
@@ -60,7 +60,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             MetaRequest::Fsck(request) => self.tree(|_, cx| check::fsck(cx, request)),
             MetaRequest::Sync => confirm(Resume::Sync.into()),
-            MetaRequest::Backup => self.tree(|_, cx| leases::begin_backup(cx)),
+            MetaRequest::Backup => {
+                self.in_cluster(|_, cx| settings::check_backup_reader(cx, client))?;
+                self.tree(|_, cx| leases::begin_backup(cx))
+            }
             MetaRequest::BackupNext => Ok(Next::HandOver(Handover::BackupNext)),
             MetaRequest::Status => {
                 let shows_mounts = self.sees_cluster(client)?;
