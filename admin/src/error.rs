@@ -14,6 +14,8 @@ pub enum ErrorKind {
     Revoked,
     /// A certificate has expired, or is of another cluster or role.
     Rejected,
+    /// This side or the server has missed a rotation of the authority.
+    Outdated,
     /// Something is in use, and may be free soon.
     Busy,
     /// A restored cluster runs, but lacks data or is outranked; or a rotation still waits for holders.
@@ -41,7 +43,7 @@ impl Error {
 
     /// Whether a certificate is the cause, which waiting does not cure.
     pub fn is_rejection(&self) -> bool {
-        matches!(self.kind, ErrorKind::Revoked | ErrorKind::Rejected)
+        matches!(self.kind, ErrorKind::Revoked | ErrorKind::Rejected | ErrorKind::Outdated)
     }
 
     pub(crate) fn is_revoked(&self) -> bool {

@@ -28,15 +28,20 @@ impl Drop for Renewal {
 
 impl Renewal {
     /// Returns after a renewal that is due already, since a command may end before a task would have made it.
-    pub(crate) async fn start(endpoint: &Endpoint, servers: Vec<SocketAddr>) -> Option<Self> {
+    pub(crate) async fn start(
+        endpoint: &Endpoint,
+        servers: Vec<SocketAddr>,
+        is_restored: bool,
+    ) -> Option<Self> {
         let identity = endpoint.identity();
         identity.renewal_time()?;
         rustix::fs::access(identity.directory()?, rustix::fs::Access::WRITE_OK).ok()?;
-        // During a rotation the cluster has to hear of the new certificate, even if the process that got it was killed.
+        // During a rotation the cluster has to hear of the new certificate, even if the process that got it was killed. A
+        // restored cluster may have forgotten it.
         let mut renewer = Renewer {
             endpoint: endpoint.clone(),
             servers,
-            is_unreported: identity.trust().is_rotating(),
+            is_unreported: identity.trust().is_rotating() || (is_restored && identity.trust().newest() > 0),
             retry: None,
         };
         let pause = renewer.round().await;

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use crate::common::{Cluster, connect, run};
 use protocol::access::Holder;
+use protocol::access::rotation::{Cause, Laggard};
 use protocol::identity::{Authority, ClusterId, Identity, Limits, PendingKey, Role, Trust};
-use protocol::transport::{Endpoint, Expect, TransportConfig};
+use protocol::transport::{Endpoint, Expect, Rejection, TransportConfig};
 
 fn successor(of: &Authority, number: u32) -> Authority {
     of.successor(number, &PendingKey::generate_pem().unwrap()).unwrap()
@@ -64,6 +65,7 @@ fn old_and_new_certificates_meet_until_the_old_authority_is_dropped() {
         assert!(!late.is_closed());
         let refusal = sleeper.connect(server.local_addr(), expect).await.unwrap_err().to_string();
         assert!(refusal.contains("has been replaced") && refusal.contains("zabfs join TOKEN"), "{refusal}");
+        assert_eq!(sleeper.take_rejection(), Some(Rejection::Outdated));
     });
 }
 
@@ -97,5 +99,13 @@ async fn a_holder_takes_no_file_that_goes_back_or_locks_it_out() {
     for offered in [&alone(&new), new.trust(), old.trust()] {
         identity.install(Some(offered), None).unwrap();
         assert_eq!(identity.trust_state(), alone(&new).goal());
+    }
+}
+
+#[test]
+fn a_server_has_the_names_of_the_status_and_of_its_certificate() {
+    for laggard in ["data-4", "a.b.data-4"].map(|name| Laggard::new("a.b", name, Cause::Away)) {
+        assert!(["a.b", "data-4", "a.b.data-4"].iter().all(|name| laggard.is_named(name)));
+        assert!(!["a", "c.data-4", "a.b.data-5"].iter().any(|name| laggard.is_named(name)));
     }
 }

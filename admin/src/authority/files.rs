@@ -1,5 +1,6 @@
 //! The files of an authority, and the certificates beside it.
 
+use crate::machine::state::NEW_AUTHORITY;
 use crate::plan::{Catch as _, Facts, Plan, action};
 use protocol::access::AuthorityPem;
 use protocol::identity::{ClusterId, PeerIdentity, Trust, issuer_of};
@@ -8,8 +9,6 @@ use std::path::{Path, PathBuf};
 
 /// The authority's directory below that of `zabfs init`.
 pub(super) const CURRENT: &str = "ca";
-/// The directory of an authority that is being put in place.
-pub(super) const PENDING: &str = "new-ca";
 /// 2026-01-01 in seconds since 1970.
 const NUMBERS_FROM: i64 = 1_767_225_600;
 
@@ -39,7 +38,7 @@ pub(super) fn read(facts: &Facts, dir: &Path) -> Plan<Option<AuthorityPem>> {
 
 /// Removes the pending authority in `home`. Its certificate goes first, so that no half of it passes for whole.
 pub(super) fn discard_pending(facts: &Facts, home: &Path) -> Plan {
-    for path in [home.join(PENDING).join("ca.pem"), home.join(PENDING)] {
+    for path in [home.join(NEW_AUTHORITY).join("ca.pem"), home.join(NEW_AUTHORITY)] {
         if facts.exists(&path)? {
             return facts.correct(action::delete(&path));
         }
@@ -49,7 +48,7 @@ pub(super) fn discard_pending(facts: &Facts, home: &Path) -> Plan {
 
 /// Makes `site/ca` this authority. Its two files cannot change at once, so a whole copy is pending meanwhile.
 pub(super) fn save(facts: &Facts, site: &Path, authority: &AuthorityPem) -> Plan {
-    let (current, pending) = (site.join(CURRENT), site.join(PENDING));
+    let (current, pending) = (site.join(CURRENT), site.join(NEW_AUTHORITY));
     if read(facts, &current).caught()?.ok().flatten().as_ref() != Some(authority) {
         if read(facts, &pending).caught()?.ok().flatten().as_ref() != Some(authority) {
             discard_pending(facts, site)?;

@@ -34,6 +34,9 @@ pub(super) fn describe(all: &[Laggard]) -> String {
         let cause = match &laggard.cause {
             Cause::OldRelease(release) => format!("runs zabfs {}, and has to be upgraded", escape(release)),
             Cause::OldFiles => "does not have its new files".to_owned(),
+            Cause::Silent(session) => {
+                format!("has a silent session; if its process is dead, run 'zabfs session evict {session}'")
+            }
             _ => "has not been heard from".to_owned(),
         };
         format!("{} ({} {cause})", escape_word(machine), escape_word(&laggard.name))

@@ -30,7 +30,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The end of a run that has only cleared away the record of an earlier one.
 fn nothing_replaced() -> Plan {
-    let why = "the replacement that began here earlier was complete already, so this run has made no new authority; run it again for another";
+    let why = "the replacement that began here earlier was complete already, so this run has made no new authority. Nothing \
+        is left to do; a further run would replace the authority once more";
     Err(Error::new(ErrorKind::Incomplete, why).into())
 }
 

@@ -3,13 +3,18 @@
 //! The thief can be an administrator, so the new key never goes to a server that still trusts the old one. The operator carries it to
 //! a majority of the metadata servers, which then elect a leader among themselves. Zab keeps every committed change.
 
-use super::files::{self, PENDING, trust_of};
+use super::files::{self, trust_of};
 use super::{Flags, KEY, Place, SEARCH_TIMEOUT, laggards};
+use crate::client::Order;
 use crate::event::Event;
 use crate::journal::Entry;
+use crate::machine::certificates;
+use crate::machine::state::NEW_AUTHORITY;
 use crate::plan::{Catch as _, Facts, Plan, Procedure, action, enter};
-use protocol::identity::{PeerIdentity, TrustState};
-use protocol::text::escape_path;
+use protocol::access::{AuthorityPem, revoking_names};
+use protocol::crc32c::crc32c;
+use protocol::identity::{PeerIdentity, Role, TrustState};
+use protocol::text::{escape_path, escape_word};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -58,24 +63,25 @@ pub(super) fn begin(facts: &Facts, flags: Flags, place: Place) -> Plan<Box<dyn P
         (None, Some(site)) => site,
         _ => fail!("run this on a machine with a metadata server, or give the --dir of 'zabfs init'"),
     };
-    let pending = home.join(PENDING);
-    let (stage, is_obsolete) = recorded(facts, &place)?;
-    let was_complete = match stage {
-        Stage::Replace(number) | Stage::Gather(number, _) => {
-            place.is_complete(facts, number, flags.without.clone())?
-        }
-        Stage::Begin => false,
-    };
-    if matches!(stage, Stage::Begin)
-        && let Some(brought) = files::read(facts, &pending)?
-    {
+    let pending = home.join(NEW_AUTHORITY);
+    let (mut stage, is_obsolete) = recorded(facts, &place)?;
+    let mut was_complete = is_obsolete;
+    if let Some(brought) = files::read(facts, &pending)? {
         let (trust, cluster) = (trust_of(&brought)?, PeerIdentity::from_pem(&brought.certificate)?.cluster);
         let is_new = trust.newest() > place.newest(facts)?;
         ensure!(
-            cluster == place.cluster && if is_new { !trust.is_rotating() } else { is_obsolete },
+            cluster == place.cluster
+                && if is_new { !trust.is_rotating() } else { is_obsolete || !matches!(stage, Stage::Begin) },
             "{} has no new authority for this cluster; remove it",
             escape_path(&pending)
         );
+        // It counts, whatever an earlier replacement has left.
+        if is_new {
+            (stage, was_complete) = (Stage::Begin, false);
+        }
+    }
+    if let Stage::Replace(number) | Stage::Gather(number, _) = stage {
+        was_complete = place.is_complete(facts, number, flags.without.clone())?;
     }
     Ok(Box::new(Recovery { flags, place, pending, stage, was_complete }))
 }
@@ -134,6 +140,56 @@ impl Recovery {
             self.list_issued(facts, site)?;
         }
         self.own_dirs(facts)?.iter().try_for_each(|tls| files::recertify(facts, tls, &authority, true))?;
+        if !self.was_complete {
+            self.tell_copies(facts)?;
+        }
+        // A leader that has just lost its followers may still answer the first request.
+        let cluster = facts.cluster().within(SEARCH_TIMEOUT);
+        let recover = |stored: &Option<_>| {
+            cluster.recover(stored.is_some().then(|| authority.clone()), authority.ticket_secret())
+        };
+        match cluster.trust().and_then(recover).caught()? {
+            Ok(keys) => self.enter(Stage::Gather(number, keys.clone())),
+            Err(error) if error.is_revoked() => {
+                self.reinstate(facts, &authority)?;
+                laggards::wait_for(facts, &self.flags, &error.to_string())
+            }
+            Err(_) if !cluster.health().caught()?.is_ok_and(|status| status.is_leaders()) => {
+                laggards::wait_for(
+                    facts,
+                    &self.flags,
+                    "no majority of the metadata servers has the new authority",
+                )
+            }
+            Err(error) => laggards::wait_for(facts, &self.flags, &error.to_string()),
+        }
+    }
+
+    /// Undoes the revocation of this administrator, with a certificate whose name the thief could not foresee.
+    fn reinstate(&self, facts: &Facts, authority: &AuthorityPem) -> Plan {
+        let name = facts.identity(&self.place.admin)?.me().name.clone();
+        let rescuer = certificates::holder(
+            &format!("recovery-{:08x}", crc32c(authority.certificate.as_bytes())),
+            Role::Admin,
+            0,
+        );
+        let credentials = facts.once(action::certify(authority, &rescuer, None))?;
+        let cluster = facts
+            .cluster()
+            .probing(credentials.clone(), facts.listed_servers()?.to_vec())
+            .within(SEARCH_TIMEOUT);
+        let Ok(known) = cluster.certificates().caught()? else { return Ok(()) };
+        // The revocation of the whole machine has to go first.
+        for covering in Vec::from_iter(revoking_names(&name)).into_iter().rev() {
+            if known.iter().any(|holder| holder.name == covering && holder.revoked) {
+                facts.warn(format_args!("the revocation of {} is undone", escape_word(&covering)))?;
+                cluster.order(Order::Unrevoke(covering))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn tell_copies(&self, facts: &Facts) -> Plan {
         facts.done("The certificates here have new keys and a new authority, and trust no other.")?;
         if let Some(site) = &self.place.site {
             facts.report(Event::Notice(format!(
@@ -147,22 +203,7 @@ impl Recovery {
                 escape_path(&self.pending)
             )))?;
         }
-        // A leader that has just lost its followers may still answer the first request.
-        let cluster = facts.cluster().within(SEARCH_TIMEOUT);
-        let recover = |stored: &Option<_>| {
-            cluster.recover(stored.is_some().then(|| authority.clone()), authority.ticket_secret())
-        };
-        match cluster.trust().and_then(recover).caught()? {
-            Ok(keys) => self.enter(Stage::Gather(number, keys.clone())),
-            Err(_) if !cluster.health().caught()?.is_ok_and(|status| status.is_leaders()) => {
-                laggards::wait_for(
-                    facts,
-                    &self.flags,
-                    "no majority of the metadata servers has the new authority",
-                )
-            }
-            Err(error) => laggards::wait_for(facts, &self.flags, &error.to_string()),
-        }
+        Ok(())
     }
 
     fn gather(&self, facts: &Facts, access_keys: &[String]) -> Plan {
@@ -173,17 +214,24 @@ impl Recovery {
                 laggards::list(access_keys)
             ))?;
         }
-        if self.was_complete {
-            return self.enter(Stage::Begin);
-        }
-        facts.done("The cluster has the new authority and a new secret for tickets. All tokens and clients' sessions have ended.")?;
-        if facts.cluster().trust()?.is_some() {
-            let notice = "Run 'zabfs token create --uses N' here, and 'zabfs join TOKEN' on each other machine that you trust.";
-            facts.report(Event::Notice(notice.into()))?;
+        let revoked = facts.cluster().certificates()?.iter().filter(|holder| holder.revoked);
+        let revoked = Vec::from_iter(revoked.map(|holder| holder.name.clone()));
+        if !revoked.is_empty() {
+            facts.warn(format_args!(
+                "these certificates are revoked; undo that with 'zabfs cert unrevoke' where it is the thief's work: {}",
+                laggards::list(&revoked)
+            ))?;
         }
         let goal = facts.identity(&self.place.admin)?.trust().goal();
-        laggards::until_reached(facts, &self.flags, goal, &[])?;
-        facts.done("The authority is replaced. Certificates of the old one are refused.")?;
+        if !self.was_complete {
+            facts.done("The cluster has the new authority and a new secret for tickets. All tokens and clients' sessions have ended.")?;
+            if facts.cluster().trust()?.is_some() {
+                let notice = "Run 'zabfs token create --uses N' here, and 'zabfs join TOKEN' on each other machine that you trust.";
+                facts.report(Event::Notice(notice.into()))?;
+            }
+            laggards::until_reached(facts, &self.flags, goal, &[])?;
+            facts.done("The authority is replaced. Certificates of the old one are refused.")?;
+        }
         // With a second authority in the goal, the machines that are away count too.
         let mut everyone: TrustState = goal;
         everyone.oldest = 0;
@@ -199,15 +247,16 @@ impl Recovery {
         facts.done(
             "Look for the thief's changes in 'zabfs cert list', 'zabfs metadata list', 'zabfs config list' and 'zabfs events', change the \
              passwords in ZooKeeper's ACLs, make a new backup, and export the key again.",
-        )
+        )?;
+        if self.was_complete { self.enter(Stage::Begin) } else { Ok(()) }
     }
 }
 
 impl Procedure for Recovery {
     fn describe(&self) -> String {
         match self.stage {
-            Stage::Begin => "a new authority would take the place of the old one at once, and the cluster would stop until its servers have it",
             _ if self.was_complete => "only the record of a complete replacement would be removed",
+            Stage::Begin => "a new authority would take the place of the old one at once, and the cluster would stop until its servers have it",
             _ => "the unfinished replacement would go on",
         }
         .into()
@@ -219,7 +268,9 @@ impl Procedure for Recovery {
 
     fn next(&self, facts: &Facts) -> Plan {
         match &self.stage {
-            Stage::Begin if self.was_complete => super::nothing_replaced(),
+            Stage::Begin if self.was_complete => {
+                self.discard_pending(facts).and_then(|()| super::nothing_replaced())
+            }
             Stage::Begin => self.make_authority(facts),
             Stage::Replace(number) => self.replace(facts, *number),
             Stage::Gather(_, access_keys) => self.gather(facts, access_keys),

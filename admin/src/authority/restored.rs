@@ -1,7 +1,8 @@
 //! The authority of a restored cluster. A backup never brings back one that this machine has seen replaced.
 
-use super::files::{self, PENDING, trust_of};
+use super::files::{self, trust_of};
 use super::laggards;
+use crate::machine::state::NEW_AUTHORITY;
 use crate::plan::{Facts, Plan, action};
 use metadata_server::backup::inventory::Inventory;
 use protocol::access::AuthorityPem;
@@ -27,7 +28,7 @@ pub(crate) fn check(facts: &Facts, backup: &Inventory, dirs: &[PathBuf]) -> Plan
             laggards::list(&backup.access_keys)
         ))?;
     }
-    let pending = facts.dir()?.join(PENDING);
+    let pending = facts.dir()?.join(NEW_AUTHORITY);
     let Some(brought) = files::read(facts, &pending)? else {
         return facts.warn(format_args!(
             "the backup is older than the cluster's authority, so the restored cluster gets a new one, and the other machines need \
@@ -52,7 +53,7 @@ pub(crate) fn substitute(
     dirs: &[PathBuf],
 ) -> Plan<Option<AuthorityPem>> {
     let Some(seen) = files::latest_trust(facts, dirs)? else { return Ok(None) };
-    let (pending, backups) = (facts.dir()?.join(PENDING), trust_of(stored)?);
+    let (pending, backups) = (facts.dir()?.join(NEW_AUTHORITY), trust_of(stored)?);
     let found = match files::read(facts, &pending)? {
         _ if seen.newest() <= backups.newest() => stored.clone(),
         Some(brought) => brought,

@@ -3,12 +3,13 @@
 //! Its progress is the authority itself, which has two certificates until all holders have the new one. That is in the cluster's
 //! metadata, or else in the directory of `zabfs init`.
 
-use super::files::{self, PENDING, trust_of};
+use super::files::{self, trust_of};
 use super::{Flags, KEY, Place, laggards};
 use crate::client::Order;
 use crate::command::Mode;
 use crate::event::Event;
 use crate::journal::Entry;
+use crate::machine::state::NEW_AUTHORITY;
 use crate::plan::{Facts, Plan, Procedure, Remote, enter};
 use protocol::access::AuthorityPem;
 use protocol::access::rotation::{Cause, Laggard};
@@ -42,6 +43,11 @@ pub(super) fn begin(facts: &Facts, flags: Flags, place: Place, mode: Mode) -> Pl
     let stage = facts.unfinished()?.iter().find_map(|entry| entry.intent_of(COMMAND)).unwrap_or_default();
     let mut rotation = Rotation { flags, place, stage, was_complete: false };
     let trust = trust_of(&rotation.current(facts)?)?;
+    let is_obsolete = !trust.is_rotating()
+        && matches!(rotation.stage, Stage::Spread(number) | Stage::Drop(number, _) if number < trust.newest());
+    if is_obsolete {
+        return Ok(Box::new(Rotation { stage: Stage::Begin, was_complete: true, ..rotation }));
+    }
     rotation.stage = match rotation.stage {
         // A restore, or a run on another machine, has overtaken the recorded one.
         Stage::Spread(number) | Stage::Drop(number, _) if number != trust.newest() => Stage::Begin,
@@ -75,7 +81,7 @@ impl Rotation {
                  export-ca', or --compromised if the key is lost"
             )
         };
-        let found = match files::read(facts, &site.join(PENDING))? {
+        let found = match files::read(facts, &site.join(NEW_AUTHORITY))? {
             Some(pending) => pending,
             None => files::read(facts, &site.join(files::CURRENT))?
                 .ok_or("the authority's files are gone; give --compromised")?,
@@ -96,14 +102,14 @@ impl Rotation {
         (future.newest, future.issuer) = (u32::MAX, u32::MAX);
         let all = facts.cluster().behind(future, Vec::new())?;
         let is_left_out = |holder: &Laggard| without.iter().any(|name| holder.is_named(name));
-        // Later, the session of a name may have ended.
-        if let Some(name) =
-            without.iter().find(|name| is_new && !all.iter().any(|holder| holder.is_named(name)))
-        {
-            fail!(
+        for name in without.iter().filter(|name| !all.iter().any(|holder| holder.is_named(name))) {
+            let why = format!(
                 "no machine, server or session is named {}; see 'zabfs cert list' and 'zabfs session list'",
                 escape_word(name)
             );
+            // Later, the session of a name may have ended.
+            ensure!(!is_new, "{why}");
+            facts.warn(why)?;
         }
         // Without a leader there would be no token with which they could return.
         let voters =
@@ -210,25 +216,25 @@ impl Rotation {
         let authority = files::alone(&self.successor(facts, number)?)?;
         self.write_files(facts, &authority, "Step 2 of 2: ca.pem has only the new authority.")?;
         laggards::until_reached(facts, &self.flags, trust_of(&authority)?.goal(), left_out)?;
-        if self.was_complete {
-            return enter(Self { stage: Stage::Begin, ..self.clone() });
+        if !self.was_complete {
+            facts.done("The authority is replaced. Certificates of the old one are refused.")?;
         }
-        facts.done("The authority is replaced. Certificates of the old one are refused.")?;
         laggards::tell_return(facts, left_out)?;
         match &self.place.site {
             Some(site) => facts.done(format_args!("Back {} up again.", escape_path(&site.join(files::CURRENT)))),
             None => facts.done("Make a backup now, and run 'zabfs cert export-ca' again: older backups do not have the new key."),
-        }
+        }?;
+        if self.was_complete { self.enter(Stage::Begin) } else { Ok(()) }
     }
 }
 
 impl Procedure for Rotation {
     fn describe(&self) -> String {
         match self.stage {
+            _ if self.was_complete => "only the record of a complete rotation would be removed".into(),
             Stage::Begin => {
                 "a new authority would renew every certificate, and then the old one would be refused".into()
             }
-            _ if self.was_complete => "only the record of a complete rotation would be removed".into(),
             _ => "the unfinished rotation would go on".into(),
         }
     }

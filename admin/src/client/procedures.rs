@@ -46,6 +46,7 @@ pub(crate) enum Order {
     Adopt(Adoption),
     CheckIn,
     Revoke(String),
+    Unrevoke(String),
     /// Revokes the certificates of the sender's machine.
     Leave,
     Maintain(String, bool),
@@ -72,6 +73,7 @@ impl Client {
             }
             Order::SetClass(server, class) => return self.set_class(server, Some(class)).await,
             Order::Revoke(name) => return self.revoke(name, false).await.map(drop),
+            Order::Unrevoke(name) => return self.unrevoke(name).await,
             Order::Maintain(host, on) => {
                 return self.monitor(monitor::Request::Maintain { host, on }).await.map(drop);
             }

@@ -189,6 +189,7 @@ async fn classified<T>(
     _ = timeout(CAUSE_TIMEOUT, join_all(handshakes)).await;
     Err(match endpoint.take_rejection() {
         Some(Rejection::Revoked { .. }) => error.classify(ErrorKind::Revoked),
+        Some(Rejection::Outdated) => error.classify(ErrorKind::Outdated),
         Some(_) => error.classify(ErrorKind::Rejected),
         None => error,
     })

@@ -14,6 +14,10 @@ pub(crate) const SETTINGS_FILE: &str = "settings.json";
 pub(crate) const HOSTS_FILE: &str = "hosts.json";
 /// The directory of the keys that wait for certificates. Older releases know an unfinished setup only by it.
 pub(crate) const JOINING: &str = "joining";
+/// The directory of the new keys of a machine that joins again.
+pub(crate) const REJOINING: &str = "rejoining";
+/// The directory of an authority that is being put in place.
+pub(crate) const NEW_AUTHORITY: &str = "new-ca";
 
 /// One server of a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

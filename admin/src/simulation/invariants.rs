@@ -8,9 +8,10 @@ use crate::error::ErrorKind;
 use crate::machine::state::{DEFAULT_DIR, Machine};
 use protocol::call::{Reply, Request};
 use protocol::diagnosis::Code;
-use protocol::identity::Role;
+use protocol::identity::{PeerIdentity, Role, Trust, issuer_of};
 use protocol::meta::MetadataChange;
 use protocol::{DataServerId, monitor};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use zab::PeerId;
@@ -23,6 +24,7 @@ pub(super) struct Checks {
     pub(super) clones: u64,
     pub(super) refusals: u64,
     pub(super) successes: u64,
+    pub(super) authorities: u64,
 }
 
 impl World {
@@ -78,6 +80,24 @@ impl World {
         })
     }
 
+    /// The system, the holder, the issuer and the trust of each identity directory, clones apart.
+    fn identities(&self) -> Vec<(usize, PeerIdentity, u32, Trust)> {
+        let mut all = Vec::new();
+        for (index, system) in self.systems.iter().enumerate().filter(|(_, own)| own.copied.is_empty()) {
+            for path in system.disk.walk(Path::new("/")).iter().filter(|path| path.ends_with("tls/cert.pem"))
+            {
+                let read = || {
+                    let der = PeerIdentity::der_of(system.disk.read(path).ok()?).ok()?;
+                    let trust =
+                        Trust::from_pem(system.disk.read(path.with_file_name("ca.pem")).ok()?).ok()?;
+                    Some((index, PeerIdentity::from_certificate(&der).ok()?, issuer_of(&der).ok()?, trust))
+                };
+                all.extend(read());
+            }
+        }
+        all
+    }
+
     /// Whether the world is as a command that has succeeded says.
     fn has_result(&mut self, system: usize, command: &Command) -> bool {
         let (machine, name) = (self.machine(system), format!("n{}", system + 1));
@@ -130,9 +150,7 @@ impl World {
                     && ensemble.quorum.membership.voters.contains_key(&own.unwrap())
             }
             Command::RotateAuthority { without, .. } => {
-                let stored =
-                    protocol::identity::Trust::from_pem(&self.ensemble().authority().unwrap().certificate)
-                        .unwrap();
+                let stored = Trust::from_pem(&self.ensemble().authority().unwrap().certificate).unwrap();
                 let is_current =
                     |server| self.trust_of(server).is_some_and(|(_, state)| state == stored.goal());
                 stored.oldest() > 0
@@ -229,6 +247,31 @@ impl Simulation {
             assert!(
                 !runs || listed.is_none_or(|address| address.ip() != ip),
                 "a clone has taken the place of {role} server {id}"
+            );
+        }
+    }
+
+    /// No holder trusts an authority again that it has dropped. `oldest` has what each trusted at the last check.
+    pub(super) fn check_no_authority_returns(&self, oldest: &mut BTreeMap<(usize, String), u32>) {
+        for (system, holder, _, trust) in self.world.borrow().identities() {
+            let before = oldest.insert((system, holder.name.clone()), trust.oldest()).unwrap_or(0);
+            self.checks.borrow_mut().authorities += u64::from(before > 0);
+            assert!(before <= trust.oldest(), "{} trusts authority {} again", holder.name, trust.oldest());
+        }
+    }
+
+    /// The cluster accepts the authority of every certificate that it has not revoked.
+    pub(super) fn check_nobody_is_locked_out(&self) {
+        let mut world = self.world.borrow_mut();
+        if world.ensemble().quorum.leader.is_none() {
+            return;
+        }
+        let stored = Trust::from_pem(&world.ensemble().authority().unwrap().certificate).unwrap();
+        for (_, holder, issuer, _) in world.identities() {
+            assert!(
+                issuer >= stored.oldest() || world.ensemble().is_revoked(&holder.name),
+                "{} is locked out",
+                holder.name
             );
         }
     }

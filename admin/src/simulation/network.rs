@@ -159,7 +159,7 @@ impl Connection {
             });
         match &world.ensembles[number] {
             _ if is_distrusted => {
-                Err(Error::new(ErrorKind::Rejected, simulation.word("it is of another authority")))
+                Err(Error::new(ErrorKind::Outdated, simulation.word("it is of another authority")))
             }
             ensemble if ensemble.cluster != me.cluster => {
                 Err(Error::new(ErrorKind::Rejected, simulation.word("it is of another cluster")))

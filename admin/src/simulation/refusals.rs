@@ -389,6 +389,25 @@ fn a_moved_voter_is_waited_for_until_it_is_in_sync() {
 }
 
 #[test]
+fn a_machine_that_has_missed_a_rotation_restores_no_second_cluster() {
+    let simulation = Simulation::cluster(3);
+    simulation.back_up(2);
+    simulation.stop_serving(2, false);
+    simulation.must(0, &rotate(false, &["n3"]));
+    for source in [Source::Survivor, Source::File(BACKUP.into())] {
+        simulation.fails(2, &restore(source, &[], true), Refused, "runs with another authority");
+    }
+}
+
+#[test]
+fn no_token_leads_a_machine_back_to_the_stolen_authority() {
+    let simulation = Simulation::cluster(3);
+    assert!(simulation.attempt(2, &rotate(true, &[]), Mode::Apply, None).result.unwrap().is_err());
+    assert!(simulation.attempt(0, &rotate(false, &[]), Mode::Apply, None).result.unwrap().is_err());
+    simulation.fails(2, &simulation.join(&[], &[]), Failed, "trust an older authority");
+}
+
+#[test]
 fn maintenance_blocks_no_writes() {
     let simulation = Simulation::cluster(3);
     let maintain = |host: &str| Command::Maintain { host: host.into(), on: true, force: false };
@@ -508,7 +527,25 @@ fn the_record_of_a_replacement_that_is_over_never_passes_for_a_new_one() {
         let retired = key(&simulation);
         simulation.must(1, &rotate(false, &[]));
         let stolen = key(&simulation);
+        let cleared = simulation.attempt(0, &command, Mode::Apply, None).result.unwrap().unwrap_err();
+        assert!(cleared.to_string().contains("has made no new authority") && key(&simulation) == stolen);
+        assert!(!simulation.exists(0, "/etc/zabfs/new-ca"));
         simulation.must(0, &rotate(is_compromised, if is_compromised { &["n2"] } else { &[] }));
         assert!(![retired, stolen].contains(&key(&simulation)));
     }
+}
+
+#[test]
+fn an_authority_that_is_brought_outranks_the_record_of_an_earlier_one() {
+    let simulation = Simulation::cluster(1);
+    simulation.kill_at(0, &rotate(true, &[]), "remove /etc/zabfs/new-ca");
+    let brought = simulation.on(0, |facts| {
+        let cluster = facts.cluster().sender()?.cluster;
+        let new = facts.once(crate::plan::action::generate_authority(cluster, u32::MAX / 2, None))?;
+        facts
+            .once(crate::plan::action::write_authority("/etc/zabfs/new-ca".as_ref(), new))
+            .map(|()| new.clone())
+    });
+    simulation.must(0, &rotate(true, &[]));
+    assert!(simulation.world.borrow_mut().ensemble().authority() == Some(brought));
 }

@@ -428,6 +428,13 @@ pub(super) fn rotate_the_authority() -> Scenario {
 pub(super) fn replace_a_compromised_authority() -> Scenario {
     let simulation = Simulation::cluster(1);
     simulation.must(1, &simulation.join(&[], &[Role::Client]));
+    let holder = certificates::holder("thief", Role::Admin, 9);
+    let thief = simulation
+        .on(0, |facts| facts.once(action::certify(facts.cluster().authority()?, &holder, None)).cloned());
+    simulation.on(0, |facts| {
+        let cluster = facts.cluster().probing(thief.clone(), facts.listed_servers()?.to_vec());
+        cluster.order(Order::Revoke("n1.admin-1".into()))
+    });
     simulation.before(0, rotate(true, &[]))
 }
 

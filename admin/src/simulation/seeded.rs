@@ -1,7 +1,7 @@
 //! Random commands with random faults, beside elections, other commands, the upkeep and restores. `SEEDS` and `FIRST` choose others.
 
 use super::process::Fault;
-use super::scenarios::{BACKUP, MINUTE, add_disk, replace_disk, restore, set_address, site};
+use super::scenarios::{BACKUP, MINUTE, add_disk, replace_disk, restore, rotate, set_address, site};
 use super::world::MOUNTPOINTS;
 use super::{Flaws, Simulation};
 use crate::command::{Command, Mode, Source};
@@ -10,6 +10,7 @@ use protocol::DataServerId;
 use protocol::access::Token;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,7 +18,17 @@ const COMMANDS: usize = 10;
 /// This system is a clone of the one before it. The first has the backup.
 const CLONE: usize = 4;
 
-struct Dice(ChaCha8Rng);
+/// The rotations among the commands.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rotations {
+    None,
+    /// They wait for every machine, and nothing is restored.
+    Patient,
+    /// They also leave machines out, or replace a stolen key.
+    Any,
+}
+
+struct Dice(ChaCha8Rng, Rotations);
 
 impl Dice {
     fn below(&mut self, end: usize) -> usize {
@@ -26,7 +37,7 @@ impl Dice {
 
     fn command(&mut self, tokens: &[Token]) -> (usize, Command) {
         let (system, [one, other]) = (self.below(6), [(); 2].map(|()| MOUNTPOINTS[self.below(2)]));
-        let command = match self.below(12) {
+        let command = match self.below(if self.1 == Rotations::None { 12 } else { 18 }) {
             0 | 1 => add_disk(one, false),
             2 | 3 => replace_disk(one, Some(other)),
             4 | 5 => Command::RemoveDisk { disk: one.into() },
@@ -41,7 +52,10 @@ impl Dice {
             8 => set_address(&format!("10.0.0.{}", system + 1), None),
             9 => Command::Rebuild,
             10 => Command::Drain { server: DataServerId(1 + self.below(6) as u32), timeout: Some(MINUTE) },
-            _ => restore(Source::Survivor, &[], false),
+            11 if self.1 != Rotations::Patient => restore(Source::Survivor, &[], false),
+            12 | 13 if self.1 == Rotations::Any => rotate(true, &[]),
+            14 if self.1 == Rotations::Any => rotate(false, &[&format!("n{}", 1 + self.below(4))]),
+            _ => rotate(false, &[]),
         };
         (system, command)
     }
@@ -55,15 +69,17 @@ fn restore_backup(simulation: &Rc<Simulation>) {
     simulation.attempt(0, &restore(Source::File(BACKUP.into()), &[], true), Mode::Apply, None);
 }
 
-fn run(simulation: &Rc<Simulation>, tokens: &[Token], seed: u64) {
-    let mut dice = Dice(ChaCha8Rng::seed_from_u64(seed));
+fn run(simulation: &Rc<Simulation>, tokens: &[Token], seed: u64, rotations: Rotations) {
+    let (mut dice, restores) =
+        (Dice(ChaCha8Rng::seed_from_u64(seed), rotations), rotations != Rotations::Patient);
+    let mut trusted = BTreeMap::new();
     for _ in 0..COMMANDS {
-        if dice.below(4 * COMMANDS) == 0 {
+        if dice.below(4 * COMMANDS) == 0 && restores {
             restore_backup(simulation);
         }
         let ((system, command), (second_system, second)) = (dice.command(tokens), dice.command(tokens));
         let interlude: super::Interlude = match dice.below(16) {
-            0 => Box::new(restore_backup),
+            0 if restores => Box::new(restore_backup),
             1..4 => Box::new(|simulation| simulation.world.borrow_mut().data.deposes_leader = true),
             4..8 => {
                 Box::new(move |simulation| _ = simulation.attempt(second_system, &second, Mode::Apply, None))
@@ -79,26 +95,50 @@ fn run(simulation: &Rc<Simulation>, tokens: &[Token], seed: u64) {
         }
         simulation.interlude.take();
         simulation.pass(Duration::from_secs(dice.below(4) as u64));
+        simulation.check_no_authority_returns(&mut trusted);
+        if rotations == Rotations::Patient {
+            simulation.check_nobody_is_locked_out();
+        }
     }
 }
 
 #[test]
 fn invariants_hold_among_random_commands_and_faults() {
+    let [counts @ .., _] = run_seeds(Rotations::None, 16);
+    assert!(!counts.contains(&0), "an invariant was never at stake: {counts:?}");
+}
+
+#[test]
+fn a_rotation_that_waits_locks_nobody_out() {
+    let [.., rotations] = run_seeds(Rotations::Patient, 6);
+    assert_ne!(rotations, 0);
+}
+
+#[test]
+fn a_replaced_authority_never_returns() {
+    let [.., rotations] = run_seeds(Rotations::Any, 6);
+    assert_ne!(rotations, 0);
+}
+
+/// Returns how often each invariant was at stake.
+fn run_seeds(rotations: Rotations, seeds: u64) -> [u64; 6] {
     let (first, base) = (number("FIRST", 0), Simulation::cluster(4));
     let tokens = Vec::from_iter((0..6).map(|_| base.token(0, None)));
     base.back_up(0);
     base.clone_machine(CLONE - 1, CLONE, false);
-    let mut counts = [0; 5];
-    for seed in first..first + number("SEEDS", 16) {
+    let mut counts = [0; 6];
+    for seed in first..first + number("SEEDS", seeds) {
         let simulation = base.fork(Flaws::default());
-        let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(&simulation, &tokens, seed)));
+        let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            run(&simulation, &tokens, seed, rotations)
+        }));
         assert!(ran.is_ok(), "seed {seed} fails");
-        let super::invariants::Checks { deletions, quorums, clones, refusals, successes } =
+        let super::invariants::Checks { deletions, quorums, clones, refusals, successes, authorities } =
             simulation.checks.take();
         counts
             .iter_mut()
-            .zip([deletions, quorums, clones, refusals, successes])
+            .zip([deletions, quorums, clones, refusals, successes, authorities])
             .for_each(|(sum, count)| *sum += count);
     }
-    assert!(!counts.contains(&0), "an invariant was never at stake: {counts:?}");
+    counts
 }

@@ -3,6 +3,7 @@
 use super::search::{self, Miss};
 use super::{MetaClient, MetaFailure};
 use bytes::Bytes;
+use protocol::access::rotation::is_outdated_message;
 use protocol::access::{Reply, Request, is_revoked_message};
 use protocol::call::{self, Response};
 use protocol::identity::Role;
@@ -70,14 +71,26 @@ pub async fn ask(
 }
 
 impl MetaClient {
-    /// Resolves when a server has refused this client's certificate as revoked.
+    /// Resolves when a server has refused this client's certificate as revoked, or every server as outdated.
     pub(super) async fn revocation(&self) -> String {
         loop {
             if let Some(why) = self.state.borrow().problems.values().find(|why| is_revoked_message(why)) {
                 return why.clone();
             }
+            if let Some(why) = self.outdated() {
+                return why;
+            }
             tokio::time::sleep(REVOCATION_CHECK_INTERVAL).await;
         }
+    }
+
+    fn outdated(&self) -> Option<String> {
+        let state = self.state.borrow();
+        let mut problems = state
+            .addresses
+            .iter()
+            .map(|server| state.problems.get(server).filter(|why| is_outdated_message(why)));
+        problems.next()?.filter(|_| problems.all(|why| why.is_some())).cloned()
     }
 
     /// The user or group that `id` acts as under this certificate.

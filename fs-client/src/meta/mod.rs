@@ -339,10 +339,11 @@ impl MetaClient {
             return Ok(session);
         }
         let state = self.state.borrow();
-        let problems: Vec<String> =
-            state.problems.iter().map(|(address, why)| format!("{address}: {why}")).collect();
-        let problems =
-            if problems.is_empty() { "no server answered".to_owned() } else { problems.join("; ") };
+        let problems = if state.problems.is_empty() {
+            "no server answered".to_owned()
+        } else {
+            search::describe(&state.problems)
+        };
         Err(format!("no metadata server that leads was found within {} s ({problems})", patience.as_secs()))
     }
 

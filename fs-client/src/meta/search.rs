@@ -4,7 +4,7 @@ use super::link::{Link, Protocol};
 use crate::backoff::Backoff;
 use protocol::meta::MetaError;
 use protocol::transport::Endpoint;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -145,6 +145,15 @@ pub(super) async fn find<T, F: Future<Output = Result<T, Miss>>>(
     }
 }
 
+/// The problems of several servers in one line. Servers with the same problem are named together.
+pub(super) fn describe<'a>(problems: impl IntoIterator<Item = (&'a SocketAddr, &'a String)>) -> String {
+    let mut servers: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for (server, why) in problems {
+        servers.entry(why).or_default().push(server.to_string());
+    }
+    Vec::from_iter(servers.iter().map(|(why, servers)| format!("{}: {why}", servers.join(", ")))).join("; ")
+}
+
 /// Connects to one server.
 pub(super) async fn open<P: Protocol>(endpoint: &Endpoint, server: SocketAddr) -> Result<Rc<Link<P>>, Miss> {
     Link::open(endpoint, server, drop).await.map_err(|error| Miss::Unreachable(format!("{server}: {error}")))
@@ -172,6 +181,13 @@ mod tests {
 
     fn server(port: u16) -> SocketAddr {
         ([127, 0, 0, 1], port).into()
+    }
+
+    #[test]
+    fn a_problem_of_several_servers_is_stated_once() {
+        let problems =
+            BTreeMap::from([(1, "a"), (2, "b"), (3, "a")].map(|(port, why)| (server(port), why.to_owned())));
+        assert_eq!(describe(&problems), "127.0.0.1:1, 127.0.0.1:3: a; 127.0.0.1:2: b");
     }
 
     fn refer_to(port: u16) -> Result<(), Miss> {

@@ -6,7 +6,7 @@ use protocol::diagnosis::Diagnosis;
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
 use protocol::transport::Endpoint;
 use protocol::{call, monitor, version};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -87,7 +87,7 @@ async fn gather<F: Future<Output = Result<Diagnosis, String>> + 'static>(
     }
     let mut deadline = Instant::now() + patience.min(TIMEOUT_MAX);
     let mut best: Option<Diagnosis> = None;
-    let mut problems = Vec::new();
+    let mut problems = BTreeMap::new();
     while let Ok(Some(ended)) = timeout_at(deadline, asking.join_next()).await {
         match ended {
             Ok((_, Ok(found))) if found.0.leader == Some(found.0.answered_by) => return Ok(found),
@@ -106,13 +106,13 @@ async fn gather<F: Future<Output = Result<Diagnosis, String>> + 'static>(
             Ok((_, Err(why))) if best.is_none() && protocol::access::is_revoked_message(&why) => {
                 return Err(why);
             }
-            Ok((address, Err(why))) => problems.push(format!("{address}: {why}")),
+            Ok((address, Err(why))) => _ = problems.insert(address, why),
             Err(_) => {}
         }
     }
-    best.ok_or_else(|| match problems.as_slice() {
-        [] => format!("no metadata server answered within {} ms", patience.as_millis()),
-        problems => format!("no metadata server answered: {}", problems.join("; ")),
+    best.ok_or_else(|| match problems.is_empty() {
+        true => format!("no metadata server answered within {} ms", patience.as_millis()),
+        false => format!("no metadata server answered: {}", search::describe(&problems)),
     })
 }
 

@@ -72,8 +72,20 @@ impl Laggard {
 
     /// Whether an operator means it by this name.
     pub fn is_named(&self, name: &str) -> bool {
-        self.host == name || self.name == name
+        // A server is `data-4` in the status, and `HOST.data-4` among the certificates.
+        let prefix = format!("{}.", self.host);
+        let [own, given] = [&self.name, name].map(|name| name.strip_prefix(&prefix).unwrap_or(name));
+        self.host == name || own == given
     }
+}
+
+/// The end of the message with which a handshake fails if one side has missed a rotation.
+pub(crate) const RETURN: &str = "run `zabfs token create` on a server and `zabfs join TOKEN` on that machine, which keeps its data; \
+    if it was set up by hand, copy its new tls directory there";
+
+/// Whether an error message says that one side of a handshake has missed a rotation.
+pub fn is_outdated_message(message: &str) -> bool {
+    message.contains(RETURN)
 }
 
 /// Why a holder is behind.
@@ -86,4 +98,6 @@ pub enum Cause {
     OldFiles,
     /// It is not connected.
     Away,
+    /// It has this session, and is not connected.
+    Silent(crate::SessionId),
 }

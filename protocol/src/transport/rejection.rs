@@ -1,6 +1,7 @@
 //! Refusals of certificates as types, in both directions.
 
 use super::close_code;
+use crate::access::rotation::is_outdated_message;
 use crate::identity::{PeerIdentity, Role};
 use std::collections::BTreeSet;
 
@@ -17,6 +18,8 @@ const SERVERS_MAX: usize = 64;
 pub enum Rejection {
     /// One side's certificate has expired, or is of another cluster or role.
     Certificate,
+    /// Both sides are of one cluster, and one has missed a rotation of its authority.
+    Outdated,
     /// This side's certificate is revoked.
     Revoked {
         /// The number of the refuser's generation; 0 if it has not said.
@@ -26,7 +29,11 @@ pub enum Rejection {
 
 impl Rejection {
     fn of(error: &quinn::ConnectionError) -> Option<Self> {
-        let alert = |code: u64| TLS_ALERTS.contains(&code).then_some(Self::Certificate);
+        let alert = |code: u64| {
+            TLS_ALERTS.contains(&code).then(|| {
+                if is_outdated_message(&error.to_string()) { Self::Outdated } else { Self::Certificate }
+            })
+        };
         match error {
             quinn::ConnectionError::TransportError(error) => alert(error.code.into()),
             quinn::ConnectionError::ConnectionClosed(close) => alert(close.error_code.into()),

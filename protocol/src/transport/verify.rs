@@ -22,14 +22,11 @@ use rustls::{
 
 use super::TransportError;
 use super::endpoint::Expect;
+use crate::access::rotation::RETURN;
 use crate::identity::{ClusterId, Identity, PROVIDER, PeerIdentity, TrustState, issuer_of};
 
 /// Clocks may differ by this much.
 const CLOCK_SKEW: Duration = Duration::from_secs(300);
-
-/// How a machine returns that has missed a rotation.
-const RETURN: &str = "run `zabfs token create` on a server and `zabfs join TOKEN` on that machine, which keeps its data; if it was \
-    set up by hand, copy its new tls directory there";
 
 /// Verifies servers that this process connects to, and clients that connect to it.
 #[derive(Debug)]

@@ -22,7 +22,7 @@ pub(crate) const TESTS: &[Row] = &[
 
 /// A key pair of age, and another private key.
 const PRIVATE: &str = "AGE-SECRET-KEY-1TJHRPYREZYYAX58HTKDUMWTMVZM8EYEZWLZV5AX24AHQTTLJ525SQG94MA";
-const PUBLIC: &str = "age10fjvcnny45tsuhkz0qh8pna2zcjs4tjph9vlaf5t8v88y3ahfsqqyju3px";
+pub(crate) const PUBLIC: &str = "age10fjvcnny45tsuhkz0qh8pna2zcjs4tjph9vlaf5t8v88y3ahfsqqyju3px";
 const OTHER: &str = "AGE-SECRET-KEY-1MKHQZ5249U4NJY0GEWELKN7HFN9NQEU3MCSR8PS9YTZ3SS8P3AHS4A47N7";
 
 /// Issues an administrator's certificate with the present key, into `NAME/thief/tls`.
@@ -81,6 +81,8 @@ fn rotations(site: &Site<'_>) -> anyhow::Result<()> {
         node1.run("zabfs s3 key create me | xargs")?
     ))?;
     steal(&node1, "before")?;
+    // Its session stays, and holds no rotation up.
+    node3.run("! zabfs snapshot run /first --name j --at j -- sh -c 'kill -KILL $PPID'; umount -l j")?;
 
     node1.run("zabfs cert rotate-ca --dry-run; cmp before/ca/ca.pem /etc/zabfs/admin/tls/ca.pem")?;
     node1.refuses("zabfs cert rotate-ca --timeout 1", "node4 (node4.client-")?;
@@ -96,6 +98,7 @@ fn rotations(site: &Site<'_>) -> anyhow::Result<()> {
     node1.run("zabfs cert list | grep outdated | cut -d ' ' -f 1 | xargs | grep -x 'node4.client-.'")?;
     node1.run("zabfs cert export-ca before; cmp before/ca/ca.pem /etc/zabfs/admin/tls/ca.pem; grep thief before/ca/issued")?;
     sleeper.refuses("zabfs status --wait 1", "`zabfs join TOKEN` on that machine")?;
+    sleeper.run("! zabfs fs ls / 2>said; grep 'zabfs join TOKEN' said | grep -v 'was found within'")?;
     sleeper
         .run(&format!("zabfs join {}; zabfs fs ls /first", node1.run("zabfs token create --role client")?))?;
     client.run("mkdir fresh; zabfs mount fresh; diff -r data/first fresh/first")?;
@@ -114,11 +117,13 @@ fn theft(site: &Site<'_>) -> anyhow::Result<()> {
     encrypt(&node1)?;
     steal(&node1, "stolen")?;
     node1.run("zabfs token create --identity stolen/thief/tls >thiefs-token")?;
+    node1.run("for admin in node1.admin-1 node2.admin-2; do zabfs cert revoke $admin --identity stolen/thief/tls; done")?;
 
     node1.refuses("zabfs cert rotate-ca --compromised --timeout 1", "no majority")?;
     node1.refuses("zabfs cert rotate-ca", "--compromised' is unfinished")?;
     node1.run(&format!("cp -r /etc/zabfs/new-ca '{}'", node2.dir.display()))?;
     node2.run("mv new-ca /etc/zabfs; zabfs cert rotate-ca --compromised --without node3 >said 2>&1; grep 'S3 access keys.*known' said; grep 'Locked out: client, node3' said")?;
+    node2.run("grep 'are revoked.*: node1.admin-1$' said; zabfs cert unrevoke node1.admin-1")?;
     let token = node2.run("zabfs token create --uses 2")?;
     node3.run(&format!("cp /etc/zabfs/admin/tls/key.pem old.key; zabfs join {token}; ! cmp -s old.key /etc/zabfs/admin/tls/key.pem"))?;
     node1.refuses("zabfs cert rotate-ca --compromised", "was complete already")?;
@@ -140,6 +145,8 @@ fn theft(site: &Site<'_>) -> anyhow::Result<()> {
     node1.run(&format!("zabfs config get metadata_backup_recipient | grep {PUBLIC}"))?;
     wait_until_grown(&node1)?;
     refuse_thief(site, &node1, "stolen")?;
+    client.run("zabfs fs ls /")?;
+    node1.run("zabfs cert list | grep '^client.client-.* accepted'")?;
     verify(&client)
 }
 

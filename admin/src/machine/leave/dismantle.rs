@@ -3,7 +3,9 @@
 use crate::machine::certificates::other_owner;
 use crate::machine::disks::remove;
 use crate::machine::service;
-use crate::machine::state::{CLUSTER_FILE, HOSTS_FILE, JOINING, MACHINE_FILE, Machine, SETTINGS_FILE};
+use crate::machine::state::{
+    CLUSTER_FILE, HOSTS_FILE, JOINING, MACHINE_FILE, Machine, NEW_AUTHORITY, REJOINING, SETTINGS_FILE,
+};
 use crate::plan::action::{self, Service};
 use crate::plan::{Facts, Plan, Wait, timestamp};
 use protocol::text::escape_path;
@@ -12,8 +14,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// All that a machine's directory has of its cluster, but `machine.json`.
-const FILES: [&str; 8] =
-    ["admin", "client", JOINING, "new-data.key", "new-client.key", HOSTS_FILE, SETTINGS_FILE, CLUSTER_FILE];
+const FILES: [&str; 10] = [
+    "admin",
+    "client",
+    JOINING,
+    REJOINING,
+    NEW_AUTHORITY,
+    "new-data.key",
+    "new-client.key",
+    HOSTS_FILE,
+    SETTINGS_FILE,
+    CLUSTER_FILE,
+];
 /// How long `zabfs serve` takes to see that no server is left.
 const NOTICE_TIME: Duration = Duration::from_secs(1);
 

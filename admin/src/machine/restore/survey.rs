@@ -1,5 +1,6 @@
 //! Whether a restore may begin, by what every metadata server says.
 
+use crate::error::ErrorKind;
 use crate::machine::state::Server;
 use crate::plan::{Facts, Plan, Remote};
 use protocol::history::Mark;
@@ -21,6 +22,8 @@ pub(super) struct Running {
     pub(super) leaderless: Vec<u32>,
     /// One refuses this machine as revoked.
     pub(super) has_revoked: bool,
+    /// One has another authority of this cluster, and so tells nothing.
+    pub(super) has_other_authority: bool,
     /// The newest mark that a leader knows of.
     pub(super) newest: Mark,
 }
@@ -38,6 +41,8 @@ impl Running {
         let mut running = Self::default();
         for answer in cluster.survey(servers, seen)? {
             running.has_revoked |= answer.as_ref().is_err_and(|error| error.is_revoked());
+            running.has_other_authority |=
+                answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::Outdated);
             let Ok((status, standing)) = answer else { continue };
             running.servers.push((status.answered_by.0, status.revision.0));
             running.works |= status.leader == Some(status.answered_by) && standing.objection.is_none();
@@ -76,6 +81,10 @@ impl Running {
             .collect();
         Err(match () {
             () if self.has_revoked => "the cluster runs without this machine, and has revoked it; run 'zabfs leave --force', and join anew".into(),
+            () if self.has_other_authority => {
+                "a metadata server of this cluster runs with another authority. If this machine has missed a rotation, run 'zabfs join \
+                 TOKEN' here. Otherwise first run 'zabfs machine restore --follow' on that server's machine".into()
+            }
             () if self.works && is_survivor && !self.is_disputed => "the cluster has a leader, so nothing needs to be restored; see 'zabfs machine remove' and 'zabfs machine rebuild'".into(),
             () if self.works && !is_survivor && !is_forced => {
                 "the cluster works, and a restore discards every change since the backup; --force does it anyway. For one \

@@ -75,7 +75,7 @@ impl Site {
                 clones::original(facts)?;
                 fail!(
                     "this machine has joined a cluster already, see {shown}; 'zabfs disk add' adds a disk, and 'zabfs leave' lets it \
-                     join anew, also if it was revoked"
+                     join anew, also if it was revoked. To renew the certificate on a disk, mount that first"
                 );
             }
             ensure!(

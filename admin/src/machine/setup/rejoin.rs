@@ -7,7 +7,7 @@ use crate::journal::Entry;
 use crate::machine::certificates::Key;
 use crate::machine::cluster_file::listed;
 use crate::machine::service;
-use crate::machine::state::JOINING;
+use crate::machine::state::{JOINING, REJOINING};
 use crate::plan::{Catch as _, Facts, Plan, Procedure, action, enter};
 use protocol::access::{JoinRequest, Joined, Token};
 use protocol::identity::{Identity, PeerIdentity, Role, Trust};
@@ -16,8 +16,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const KEY: &str = "rejoin";
-/// The directory of the new keys.
-const KEYS: &str = "rejoining";
 /// For the question whether the machine's own cluster still accepts it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -81,7 +79,7 @@ pub(super) fn begin_if_due(facts: &Facts, flags: &Flags) -> Plan<Option<Box<dyn 
 }
 
 fn new_key(facts: &Facts, role: Role) -> Plan<Key<'_>> {
-    Key::at(facts, &facts.dir()?.join(KEYS).join(format!("{role}.key")))
+    Key::at(facts, &facts.dir()?.join(REJOINING).join(format!("{role}.key")))
 }
 
 impl Rejoin {
@@ -97,6 +95,14 @@ impl Rejoin {
         let old =
             dirs.iter().map(|tls| facts.identity(tls).map(Identity::certificate)).collect::<Plan<_>>()?;
         let admission = facts.admission(token, request, old).during("cannot rejoin")?;
+        let offered = Trust::from_pem(&admission.authority)?.oldest();
+        for tls in facts.identity_dirs()? {
+            ensure!(
+                facts.identity(tls).caught()?.map_or(0, |own| own.trust().oldest()) <= offered,
+                "cannot rejoin: the token's servers trust an older authority than this machine, whose key may be stolen. Finish \
+                 'zabfs cert rotate-ca --compromised' there; or run 'zabfs leave --force' here, and join with --replace"
+            );
+        }
         Ok(Renewed { joined: admission.joined.clone(), authority: admission.authority.clone(), has_new_keys })
     }
 }
@@ -145,7 +151,7 @@ impl Procedure for Rejoin {
         };
         facts.identity_dirs()?.iter().try_for_each(|tls| renewed.install(facts, tls))?;
         if renewed.has_new_keys {
-            facts.once(action::delete(&machine.dir.join(KEYS)))?;
+            facts.once(action::delete(&machine.dir.join(REJOINING)))?;
         }
         let servers = renewed.joined.servers.clone();
         facts.update_listing(move |entries| *entries = listed(&servers, entries))?;

@@ -172,7 +172,9 @@ pub(crate) fn left_behind(txn: &dyn Transaction, name: &str) -> Result<Holder> {
     match txn.load::<Holder>(&rows::holder_key(name))?.filter(|holder| holder.machine.is_some()) {
         Some(holder) if issuer(txn.draft(), name)? < newest => Ok(holder),
         Some(_) => refused(format!(
-            "'{name}' has a certificate of the present authority; if this machine is a copy, run 'zabfs leave --force', and join anew"
+            "'{name}' has a certificate of the present authority; run 'zabfs leave --force' here. If this is a copy of a \
+             machine, join anew. If it is the machine itself, as after a rollback, join with '--replace {}' and its disks",
+            machine_of(name).unwrap_or(name)
         )),
         None => refused(format!(
             "the cluster does not know '{name}'; run 'zabfs leave --force', and join anew with the same disks"
@@ -218,10 +220,12 @@ fn running_behind(cx: &Context<'_>, goal: TrustState) -> Stored<Vec<Laggard>> {
         let name = &clock.session.certificate;
         let client = cx.replica.attached.get(id).and_then(|client| cx.replica.clients.get(client));
         // After an election a session's client may be about to come back, and may never reload its files.
-        if client.is_some() || goal.oldest < goal.newest {
-            let host = machine_of(name).unwrap_or(&clock.session.info.host);
-            found.extend(cause(client, goal).map(|cause| Laggard::new(host, name, cause)));
-        }
+        // A stale one may be of a killed process. The record of a joined machine's certificate speaks for it.
+        let may_return = goal.oldest < goal.newest && !(clock.expiring && machine_of(name).is_some());
+        let cause =
+            if client.is_some() { cause(client, goal) } else { may_return.then_some(Cause::Silent(*id)) };
+        let host = machine_of(name).unwrap_or(&clock.session.info.host);
+        found.extend(cause.map(|cause| Laggard::new(host, name, cause)));
     }
     Ok(found)
 }
