@@ -71,8 +71,7 @@ impl Connection {
         let endpoint = bind(&config.addresses, identity)?.with_resolver(resolver);
         let servers = config.addresses.clone();
         let data = open(&endpoint, config).await.map_err(RunError::Cluster)?;
-        let is_restored = data.map().generation.number > 0;
-        let _renewal = crate::renewal::Renewal::start(&endpoint, servers, is_restored).await;
+        let _renewal = crate::renewal::Renewal::start(&endpoint, servers).await;
         let root = usable_root(data.meta(), subtree, endpoint.identity().scope().subtree.is_some()).await;
         if root.is_err() {
             data.meta().close(CLOSE_TIMEOUT).await;

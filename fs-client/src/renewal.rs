@@ -28,14 +28,11 @@ impl Drop for Renewal {
 
 impl Renewal {
     /// Returns after a renewal that is due already, since a command may end before a task would have made it.
-    pub(crate) async fn start(
-        endpoint: &Endpoint,
-        servers: Vec<SocketAddr>,
-        is_restored: bool,
-    ) -> Option<Self> {
+    pub(crate) async fn start(endpoint: &Endpoint, servers: Vec<SocketAddr>) -> Option<Self> {
         let identity = endpoint.identity();
         identity.renewal_time()?;
         rustix::fs::access(identity.directory()?, rustix::fs::Access::WRITE_OK).ok()?;
+        let is_restored = identity.history().get().generation > 0;
         // During a rotation the cluster has to hear of the new certificate, even if the process that got it was killed. A
         // restored cluster may have forgotten it.
         let mut renewer = Renewer {

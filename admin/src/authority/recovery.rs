@@ -150,8 +150,7 @@ impl Recovery {
         };
         match cluster.trust().and_then(recover).caught()? {
             Ok(keys) => self.enter(Stage::Gather(number, keys.clone())),
-            Err(error) if error.is_revoked() => {
-                self.reinstate(facts, &authority)?;
+            Err(error) if error.is_revoked() && self.reinstate(facts, &authority)? => {
                 laggards::wait_for(facts, &self.flags, &error.to_string())
             }
             Err(_) if !cluster.health().caught()?.is_ok_and(|status| status.is_leaders()) => {
@@ -165,8 +164,9 @@ impl Recovery {
         }
     }
 
-    /// Undoes the revocation of this administrator, with a certificate whose name the thief could not foresee.
-    fn reinstate(&self, facts: &Facts, authority: &AuthorityPem) -> Plan {
+    /// Undoes the revocation of this administrator, with a certificate whose name the thief could not foresee. Returns whether a
+    /// leader has answered.
+    fn reinstate(&self, facts: &Facts, authority: &AuthorityPem) -> Plan<bool> {
         let name = facts.identity(&self.place.admin)?.me().name.clone();
         let rescuer = certificates::holder(
             &format!("recovery-{:08x}", crc32c(authority.certificate.as_bytes())),
@@ -178,7 +178,7 @@ impl Recovery {
             .cluster()
             .probing(credentials.clone(), facts.listed_servers()?.to_vec())
             .within(SEARCH_TIMEOUT);
-        let Ok(known) = cluster.certificates().caught()? else { return Ok(()) };
+        let Ok(known) = cluster.certificates().caught()? else { return Ok(false) };
         // The revocation of the whole machine has to go first.
         for covering in Vec::from_iter(revoking_names(&name)).into_iter().rev() {
             if known.iter().any(|holder| holder.name == covering && holder.revoked) {
@@ -186,7 +186,7 @@ impl Recovery {
                 cluster.order(Order::Unrevoke(covering))?;
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     fn tell_copies(&self, facts: &Facts) -> Plan {

@@ -9,7 +9,8 @@ use crate::command::{Command, Mode, Source};
 use crate::error::ErrorKind::{self, Failed, Incomplete, Refused};
 use crate::event::Event;
 use crate::health::{Cure, Severity};
-use protocol::fleet::Hosts;
+use crate::plan::Catch as _;
+use protocol::fleet::{Adoption, Hosts};
 use protocol::identity::Role;
 use protocol::meta::{ClientInfo, MetaRequest, MetadataChange};
 use protocol::{DataServerId, MetadataServerId};
@@ -455,6 +456,44 @@ fn a_rotation_names_the_absent_and_never_locks_out_most_voters() {
     simulation.fails(0, &rotate(false, &["n2", "n3"]), Refused, "a majority of the metadata servers");
     simulation.fails(0, &rotate(false, &["n33"]), Refused, "is named n33");
     simulation.says(0, &rotate(false, &["n3"]), "Locked out: n3");
+}
+
+#[test]
+fn a_data_machine_takes_a_store_that_has_missed_a_rotation() {
+    for is_forgotten in [false, true] {
+        let simulation = Simulation::cluster(1);
+        simulation.back_up(0);
+        simulation.must(1, &simulation.join(&["/srv/a"], &[Role::Data]));
+        simulation.settle();
+        let server = simulation.world.borrow().machine(1).unwrap().disks().next().unwrap().id;
+        simulation.stop_serving(1, false);
+        simulation.must(0, &rotate(false, &["n2"]));
+        if is_forgotten {
+            simulation.attempt(0, &restore(Source::File(BACKUP.into()), &[], true), Mode::Apply, None);
+        }
+        simulation.settle();
+        simulation.must(1, &Command::Leave { force: true });
+        simulation.must(1, &simulation.join(&["/srv/a"], &[Role::Data]));
+        assert!(simulation.world.borrow_mut().ensemble().map().data_servers[&DataServerId(server)].up);
+    }
+}
+
+#[test]
+fn only_its_certificate_or_an_administrator_takes_a_store_that_has_kept_up() {
+    let simulation = Simulation::cluster(2);
+    simulation.must(2, &simulation.join(&["/srv/a"], &[Role::Data]));
+    simulation.must(0, &rotate(false, &[]));
+    simulation.stop_serving(1, false);
+    simulation.settle();
+    for name in ["n2.data-2", "unknown.data-2"] {
+        let refusal = simulation.on(2, |facts| {
+            let mut adoption = Adoption::default();
+            (adoption.server, adoption.certificate) = (2, name.into());
+            adoption.owner = facts.cluster().sender()?.name.clone();
+            facts.cluster().adopt(adoption).caught()
+        });
+        assert!(refusal.unwrap_err().to_string().contains("only administrators"), "{name}");
+    }
 }
 
 #[test]

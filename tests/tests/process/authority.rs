@@ -146,7 +146,7 @@ fn theft(site: &Site<'_>) -> anyhow::Result<()> {
     wait_until_grown(&node1)?;
     refuse_thief(site, &node1, "stolen")?;
     client.run("zabfs fs ls /")?;
-    node1.run("zabfs cert list | grep '^client.client-.* accepted'")?;
+    node1.run("zabfs cert list | tee /dev/stderr | grep '^client.client-.* accepted'")?;
     verify(&client)
 }
 

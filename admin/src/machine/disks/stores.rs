@@ -6,7 +6,7 @@ use crate::machine::certificates::{self, Key, other_owner};
 use crate::machine::state::Server;
 use crate::plan::{Catch as _, Facts, Plan, Wait, action};
 use protocol::fleet::{Adoption, StoreState};
-use protocol::identity::Role;
+use protocol::identity::{PeerIdentity, Role, Trust, issuer_of};
 use protocol::text::{escape, escape_path};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -108,10 +108,13 @@ impl Store {
         (adoption.server, adoption.certificate, adoption.takes_back) =
             (self.id, self.certificate.clone(), takes_back);
         (adoption.owner, adoption.key) = (owner.name.clone(), key.public.clone());
-        // Without an administrator, the store's own certificate proves that this machine has it.
-        let is_administrator = owner.role == Role::Admin || takes_back;
-        if is_administrator { facts.cluster() } else { facts.cluster().by(&self.dir.join("tls")) }
-            .adopt(adoption)
+        // Without an administrator, the store's own certificate proves that this machine has it, unless its authority is replaced.
+        let (tls, oldest) =
+            (self.dir.join("tls"), Trust::from_pem(certificates::own_trust(facts)?)?.oldest());
+        let issuer =
+            issuer_of(&PeerIdentity::der_of(facts.text(&tls.join("cert.pem"))?.unwrap_or_default())?)?;
+        let needs_proof = owner.role != Role::Admin && !takes_back && issuer >= oldest;
+        if needs_proof { facts.cluster().by(&tls) } else { facts.cluster() }.adopt(adoption)
     }
 
     /// Makes it one of this machine's disks, and returns that. A new one listens at `address`, which is known to be reachable.

@@ -7,7 +7,7 @@ mod rows;
 pub(crate) use prep::{
     POOL_GROWN, Servers, forget_tokens, grow_pool, required_authority, set_revoked, take_number,
 };
-pub(crate) use rotation::{left_behind, record_issuer, replace_authority};
+pub(crate) use rotation::{is_locked_out, left_behind, record_issuer, replace_authority};
 pub(crate) use rows::{
     AuthorityRow, TokenRow, authority, authority_key, holder_key, holders_on, is_revoked, revocations,
     token_key,

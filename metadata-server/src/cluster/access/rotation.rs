@@ -165,6 +165,11 @@ pub(crate) fn record_issuer(txn: &mut dyn Transaction, name: &str, number: u32) 
     Ok(())
 }
 
+/// Whether a holder has never been seen with a certificate that the cluster still trusts.
+pub(crate) fn is_locked_out(txn: &dyn Transaction, name: &str) -> Result<bool> {
+    Ok(issuer(txn.draft(), name)? < trust_of(&required_authority(txn)?.pem)?.oldest())
+}
+
 /// The record of a certificate whose holder has missed the present authority. Only a token vouches for its claim, so it gets no
 /// more than the record says, and never the place of a holder that has kept up.
 pub(crate) fn left_behind(txn: &dyn Transaction, name: &str) -> Result<Holder> {

@@ -1,6 +1,6 @@
 //! A store that moves to another machine, or outlives its machine's operating system.
 
-use super::prep::{known_machine_with, record_issued, require_fleet};
+use super::prep::{certificates_of, known_machine_with, record_issued, require_fleet};
 use crate::cluster::Transaction;
 use crate::cluster::access::{self, authority_key, holder_key};
 use crate::state::key::{self, Key};
@@ -55,7 +55,9 @@ pub(super) fn adopt_store(txn: &mut dyn Transaction, adoption: &Adoption, asker:
     let (server, certificate) = (DataServerId(adoption.server), &adoption.certificate);
     if !certificate.ends_with(&format!(".data-{server}")) {
         return refused(format!("that is no certificate of data server {server} on a joined machine"));
-    } else if asker.is_some_and(|asker| asker != certificate || adoption.takes_back) {
+    } else if let Some(asker) = asker
+        && (adoption.takes_back || !may_adopt(txn, adoption, asker)?)
+    {
         return refused(format!("only administrators take back the store of data server {server}"));
     } else if txn.load::<DataServerInfo>(&key::map_server(server))?.is_some_and(|info| info.up) {
         return refused(format!("data server {server} is running"));
@@ -85,6 +87,18 @@ pub(super) fn adopt_store(txn: &mut dyn Transaction, adoption: &Adoption, asker:
     *next = server.0.saturating_add(1).max(*next);
     txn.put(authority_key(), encode(&authority));
     record_issued(txn, &holder, Some(key_digest(&adoption.key)))
+}
+
+/// Whether a machine's request is enough: it has the store's certificate, or that has missed a rotation and can prove nothing.
+fn may_adopt(txn: &dyn Transaction, adoption: &Adoption, asker: &str) -> Result<bool> {
+    let (server, claimed) = (DataServerId(adoption.server), &adoption.certificate);
+    if asker == claimed {
+        return Ok(true);
+    }
+    // A restore may have forgotten the server.
+    let is_named = txn.draft().get(&key::map_server(server))?.is_none()
+        || certificates_of(txn, server, None)?.iter().any(|holder| holder.name == *claimed);
+    Ok(asker == adoption.owner && is_named && access::is_locked_out(txn, claimed)?)
 }
 
 fn unbar(txn: &mut dyn Transaction, server: DataServerId, removals: Vec<Key>) -> Result<()> {
