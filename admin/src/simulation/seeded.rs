@@ -104,19 +104,19 @@ fn run(simulation: &Rc<Simulation>, tokens: &[Token], seed: u64, rotations: Rota
 
 #[test]
 fn invariants_hold_among_random_commands_and_faults() {
-    let [counts @ .., _] = run_seeds(Rotations::None, 16);
+    let [counts @ .., _] = run_seeds(Rotations::None, number("SEEDS", 16));
     assert!(!counts.contains(&0), "an invariant was never at stake: {counts:?}");
 }
 
 #[test]
 fn a_rotation_that_waits_locks_nobody_out() {
-    let [.., rotations] = run_seeds(Rotations::Patient, 6);
+    let [.., rotations] = run_seeds(Rotations::Patient, number("SEEDS", 48).div_ceil(8));
     assert_ne!(rotations, 0);
 }
 
 #[test]
 fn a_replaced_authority_never_returns() {
-    let [.., rotations] = run_seeds(Rotations::Any, 6);
+    let [.., rotations] = run_seeds(Rotations::Any, number("SEEDS", 48).div_ceil(8));
     assert_ne!(rotations, 0);
 }
 
@@ -127,7 +127,7 @@ fn run_seeds(rotations: Rotations, seeds: u64) -> [u64; 6] {
     base.back_up(0);
     base.clone_machine(CLONE - 1, CLONE, false);
     let mut counts = [0; 6];
-    for seed in first..first + number("SEEDS", seeds) {
+    for seed in first..first + seeds {
         let simulation = base.fork(Flaws::default());
         let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             run(&simulation, &tokens, seed, rotations)
