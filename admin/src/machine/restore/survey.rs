@@ -34,7 +34,14 @@ impl Running {
         let servers =
             BTreeSet::from_iter(facts.listed_servers()?.iter().copied().chain(own.map(|own| own.listen)));
         let tls = facts.identity_dirs()?.first().ok_or("this machine has no certificate")?;
-        Self::among(&facts.cluster(), servers.into_iter().collect(), facts.mark(tls, tls)?)
+        let ask = |servers| Self::among(&facts.cluster(), servers, facts.mark(tls, tls)?);
+        let mut running = ask(servers.iter().copied().collect())?;
+        // An interrupted restore may have given only some of this machine's certificates their new authority.
+        if let Some(own) = own.filter(|_| running.has_other_authority) {
+            let others = servers.into_iter().filter(|server| *server != own.listen).collect();
+            running.has_other_authority = ask(others)?.has_other_authority;
+        }
+        Ok(running)
     }
 
     pub(super) fn among(cluster: &Remote<'_>, servers: Vec<SocketAddr>, seen: Mark) -> Plan<Self> {
