@@ -170,7 +170,7 @@ pub enum Reply {
 }
 
 /// What a certificate of a joined machine says.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Certificate {
     /// Without the revision of the join.
@@ -180,6 +180,13 @@ pub struct Certificate {
     /// The number of its authority. Servers read it from the certificate.
     #[serde(skip)]
     pub issuer: u32,
+}
+
+/// Shows what a message carries, which the issuer is no part of.
+impl std::fmt::Debug for Certificate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Certificate").field("holder", &self.holder).field("expires", &self.expires).finish()
+    }
 }
 
 /// What machines follow.
