@@ -148,10 +148,14 @@ fn worlds_keep_every_promise_and_recover() {
         mounts.cached_reads > 0
             && mounts.lowered > 0
             && mounts.raised > 0
-            && mounts.placed_mtimes > 0
             && mounts.kept_closed_pages > 0
             && mounts.audits > 0,
         "{mounts:?}"
+    );
+    // One in 60 of these worlds has it, and one in six of those with only full mounts.
+    assert!(
+        mounts.placed_mtimes > 0 || (0..60).any(|seed| FULL.live(seed).counts.mounts.placed_mtimes > 0),
+        "no mount has put an mtime in place"
     );
     assert_exercised(&total, |name| {
         ![&NEED_CONTENTS[..], &NEED_LOSSES, &NEED_SNAPSHOTS, &NEED_LIBRARY].concat().contains(&name)
