@@ -41,6 +41,9 @@ from lab import (
 
 __all__ = ["cluster"]
 
+# The image has only a shell.
+COPY_CERTIFICATE = 'cd /etc/zabfs/admin/tls; for f in *.pem; do while read -r line; do echo "$line"; done <$f >/tmp/$f; done'
+
 
 def volume_of(name):
     return until(lambda: get("pvc", name)["spec"].get("volumeName"))
@@ -156,9 +159,7 @@ def test_the_authority_is_replaced_under_a_writer():
 
     start(claim("written"), pod("writer", "written", "node2", WRITER))
     before, pods = authorities(), {component: uids(component) for component in ("server", "mounter")}
-    # The image has only a shell.
-    copy = 'cd /etc/zabfs/admin/tls; for f in *.pem; do while read -r line; do echo "$line"; done <$f >/tmp/$f; done'
-    kubectl("-n", "zabfs", "exec", "zabfs-server-0", "-c", "data", "--", "sh", "-ec", copy)
+    kubectl("-n", "zabfs", "exec", "zabfs-server-0", "-c", "data", "--", "sh", "-ec", COPY_CERTIFICATE)
     follow("Replacing the authority")
     assert len(authorities()) == 1 and authorities() != before
     writer_goes_on()
@@ -171,6 +172,20 @@ def test_the_authority_is_replaced_under_a_writer():
     delete("pod/writer", "pvc/written")
     start(claim("later"), pod("later", "later", "node1", "sleep 1000"))
     delete("pod/later", "pvc/later")
+
+
+def test_a_stolen_authority_is_replaced_and_the_files_stay():
+    start(claim("kept"), pod("before", "kept", "node1", "sleep 1000"))
+    inside("before", "echo kept > /data/file; sync /data/file")
+    delete("pod/before")
+    kubectl("-n", "zabfs", "exec", "zabfs-server-0", "-c", "data", "--", "sh", "-ec", COPY_CERTIFICATE)
+    values = "servers.authority.generation=2,servers.authority.compromised=true"
+    helm("upgrade", "--reuse-values", "--set", values, "--wait", "--wait-for-jobs")
+    with pytest.raises(AssertionError, match="has been replaced"):
+        zabfs("status", "--identity", "/tmp")
+    start(pod("after", "kept", "node2", "sleep 1000"))
+    assert inside("after", "cat /data/file") == "kept\n"
+    delete("pod/after", "pvc/kept")
 
 
 def test_an_upgrade_that_could_not_work_changes_nothing():
