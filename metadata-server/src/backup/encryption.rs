@@ -69,6 +69,10 @@ impl Recipients {
 #[derive(Clone, Default)]
 pub struct Keys(Vec<Arc<dyn Identity + Send + Sync>>);
 
+// They never change, and `Succession` has to keep these traits.
+impl std::panic::UnwindSafe for Keys {}
+impl std::panic::RefUnwindSafe for Keys {}
+
 impl std::fmt::Debug for Keys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Keys({})", self.0.len())

@@ -18,13 +18,13 @@ const SERVERS_MAX: usize = 64;
 pub enum Rejection {
     /// One side's certificate has expired, or is of another cluster or role.
     Certificate,
-    /// Both sides are of one cluster, and one has missed a rotation of its authority.
-    Outdated,
     /// This side's certificate is revoked.
     Revoked {
         /// The number of the refuser's generation; 0 if it has not said.
         generation: u64,
     },
+    /// Both sides are of one cluster, and one has missed a rotation of its authority.
+    Outdated,
 }
 
 impl Rejection {
@@ -59,7 +59,8 @@ pub(super) struct Rejections {
 
 impl Rejections {
     pub(super) fn note_failure(&mut self, error: &quinn::ConnectionError) {
-        self.met = self.met.max(Rejection::of(error));
+        let gravity = |met: &Option<Rejection>| (matches!(met, Some(Rejection::Revoked { .. })), *met);
+        self.met = std::cmp::max_by_key(self.met, Rejection::of(error), gravity);
     }
 
     /// Returns the code with which the revoked peer's connection is closed.
