@@ -83,6 +83,9 @@ pub(super) fn begin(facts: &Facts, flags: Flags, place: Place) -> Plan<Box<dyn P
     if let Stage::Replace(number) | Stage::Gather(number, _) = stage {
         was_complete = place.is_complete(facts, number, flags.without.clone())?;
     }
+    if matches!(stage, Stage::Replace(_)) && files::read(facts, &pending)?.is_none() {
+        stage = Stage::Begin;
+    }
     Ok(Box::new(Recovery { flags, place, pending, stage, was_complete }))
 }
 
@@ -130,7 +133,13 @@ impl Recovery {
     }
 
     fn replace(&self, facts: &Facts, number: u32) -> Plan {
-        let Some(authority) = files::read(facts, &self.pending)? else { return self.enter(Stage::Begin) };
+        let Some(authority) = files::read(facts, &self.pending)? else {
+            fail!(
+                "{} was removed meanwhile, as by a restore, and the replacement is unfinished; put it back and run this again, or run \
+                 this again for another authority",
+                escape_path(&self.pending)
+            )
+        };
         // Two machines have each made one, and the operator has chosen the other's.
         if trust_of(&authority)?.newest() != number {
             return self.enter(Stage::Replace(trust_of(&authority)?.newest()));

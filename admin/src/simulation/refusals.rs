@@ -401,6 +401,20 @@ fn a_machine_that_has_missed_a_rotation_restores_no_second_cluster() {
 }
 
 #[test]
+fn a_replacement_ends_if_its_new_authority_is_removed() {
+    let simulation = Simulation::cluster(3);
+    (1..3).for_each(|system| simulation.stop_serving(system, false));
+    simulation.settle();
+    let remove = |simulation: &Rc<Simulation>| simulation.erase(0, "/etc/zabfs/new-ca");
+    simulation.runs_upkeep.set(false);
+    simulation.interlude.replace(Some((10, Box::new(remove))));
+    let [first, second] = [(); 2]
+        .map(|()| simulation.attempt(0, &rotate(true, &[]), Mode::Apply, None).result.unwrap().unwrap_err());
+    assert!(first.to_string().contains("was removed meanwhile"), "{first}");
+    assert!(second.to_string().contains("no majority"), "{second}");
+}
+
+#[test]
 fn no_token_leads_a_machine_back_to_the_stolen_authority() {
     let simulation = Simulation::cluster(3);
     assert!(simulation.attempt(2, &rotate(true, &[]), Mode::Apply, None).result.unwrap().is_err());
