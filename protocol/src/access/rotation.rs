@@ -79,7 +79,8 @@ impl Laggard {
     }
 }
 
-/// The end of the message with which a handshake fails if one side has missed a rotation.
+/// The end of the message with which a handshake fails if one side has missed a rotation. Peers recognise that case by this text, so
+/// it must not change.
 pub(crate) const RETURN: &str = "run `zabfs token create` on a server and `zabfs join TOKEN` on that machine, which keeps its data; \
     if it was set up by hand, copy its new tls directory there";
 
