@@ -2,22 +2,28 @@
 
 use crate::cluster::interface::hosts;
 use crate::replica::ClientId;
-use crate::state::View;
+use crate::state::{Patience, StoreError, View, key};
 use crate::tree::Context;
 use crate::tree::files::read::read;
 use crate::tree::files::{self, ReadError};
 use crate::tree::sessions::Mounts;
 use protocol::coordination::{Read, Reading};
 use protocol::identity::Role;
+use protocol::locks::LockTable;
 use protocol::meta::{LockResource, MetaError, MetaReply, ReadOp, Space};
 use protocol::monitor::{self, Activity, BusyFile, Load, Lock, Overview, Query, Reply};
 use protocol::{InodeId, SessionId};
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A report counts for this long, in milliseconds. A mount that turns idle says so sooner.
 const REPORT_LIFETIME_MS: u64 = 3_000;
 /// Most locks of an overview.
 const LOCKS_MAX: usize = 100;
+/// An overview searches so many batches of locks for waiters, beyond the first page.
+const SEARCH_BATCHES: usize = 8;
+/// The locks of one batch.
+const SEARCH_BATCH_ROWS: usize = 512;
 /// Most holders of each, and most waiters.
 const CONTENDERS_MAX: usize = 16;
 /// Longest path of an overview, in bytes.
@@ -30,6 +36,7 @@ pub(crate) struct Activities {
     reports: BTreeMap<SessionId, (u64, Activity)>,
     /// When each last suggested `write_through=always`.
     suggestions: BTreeMap<SessionId, u64>,
+    waiters: WaiterSearch,
 }
 
 impl Activities {
@@ -95,7 +102,7 @@ impl Activities {
     }
 
     pub(crate) fn show_overview(
-        &self,
+        &mut self,
         cx: &mut Context<'_>,
         client: ClientId,
         mut query: Query,
@@ -105,7 +112,7 @@ impl Activities {
         Ok(Reply::Overview(Box::new(overview)))
     }
 
-    fn overview(&self, cx: &Context<'_>, query: Query) -> Result<Overview, ReadError> {
+    fn overview(&mut self, cx: &Context<'_>, query: Query) -> Result<Overview, ReadError> {
         let (state, map) = (cx.replica.machine.committed(), cx.replica.machine.map());
         let mut overview = self.summarize(cx.now.ms);
         overview.now = cx.now.wall;
@@ -118,7 +125,7 @@ impl Activities {
             }
         }
         if query.locks {
-            (overview.locks, overview.has_more_locks) = locks(&state, cx.mounts)?;
+            (overview.locks, overview.has_more_locks) = locks(&state, cx.mounts, &mut self.waiters)?;
         }
         Ok(overview)
     }
@@ -136,10 +143,61 @@ fn path(state: &dyn View, inode: InodeId) -> Result<Option<Vec<u8>>, ReadError> 
     }
 }
 
-/// Of the first page of locks, those with the longest queues; and whether there are more.
-fn locks(state: &dyn View, mounts: &Mounts) -> Result<(Vec<Lock>, bool), ReadError> {
+/// The search for locks with waiters. No table lists those, so each overview reads a part of all locks, in rotation.
+#[derive(Debug, Default)]
+struct WaiterSearch {
+    /// The last lock that was read, unless the search has reached the end.
+    position: Option<LockResource>,
+    /// The locks that had waiters in the last overview; at most [`LOCKS_MAX`].
+    contended: Vec<LockResource>,
+}
+
+impl WaiterSearch {
+    /// Reads the next part of the locks behind `first_page_end`, and returns those with the longest queues.
+    fn advance(
+        &mut self,
+        state: &dyn View,
+        mounts: &Mounts,
+        first_page_end: &LockResource,
+    ) -> Result<Vec<LockResource>, StoreError> {
+        let (mut found, patience) = (Vec::new(), Patience::begin(state));
+        for _ in 0..SEARCH_BATCHES {
+            let after = [key::lock(self.position.as_ref().unwrap_or(first_page_end)), vec![0]].concat();
+            let rows = state.scan(&after, &[key::LOCK + 1], SEARCH_BATCH_ROWS)?;
+            for (row, value) in &rows {
+                let table: LockTable = postcard::from_bytes(value).map_err(|error| {
+                    StoreError(format!("the lock under key {row:02x?} does not decode: {error}"))
+                })?;
+                let queue = table.waiters.iter().filter(|waiter| !mounts.is_stale(waiter.session)).count();
+                if queue > 0 {
+                    found.extend(key::parse_lock(&row[1..]).map(|resource| (Reverse(queue), resource)));
+                }
+            }
+            self.position = rows.get(SEARCH_BATCH_ROWS - 1).and_then(|(row, _)| key::parse_lock(&row[1..]));
+            if self.position.is_none() || patience.is_over(state) {
+                break;
+            }
+        }
+        found.sort();
+        Ok(found.into_iter().take(LOCKS_MAX).map(|(_, resource)| resource).collect())
+    }
+}
+
+/// The locks with the longest queues, filled up from the first page of locks; and whether there are more.
+fn locks(
+    state: &dyn View,
+    mounts: &Mounts,
+    search: &mut WaiterSearch,
+) -> Result<(Vec<Lock>, bool), ReadError> {
     let ask = |read| crate::tree::coordination::read::read(state, 0, SessionId(0), &read);
-    let Reading::Locks(resources) = ask(Read::Locks(None))? else { return Ok(Default::default()) };
+    let Reading::Locks(first_page) = ask(Read::Locks(None))? else { return Ok(Default::default()) };
+    let mut resources = BTreeSet::new();
+    // With fewer locks, the overview lists all of them.
+    if let Some(last) = first_page.last().filter(|_| first_page.len() > LOCKS_MAX) {
+        resources.extend(search.advance(state, mounts, last)?);
+        resources.extend(search.contended.iter().cloned());
+    }
+    resources.extend(first_page);
     let mut locks = Vec::new();
     for resource in resources {
         if let Reading::Lock(mut report) = ask(Read::Lock(resource.clone()))? {
@@ -153,9 +211,11 @@ fn locks(state: &dyn View, mounts: &Mounts) -> Result<(Vec<Lock>, bool), ReadErr
             locks.push(lock);
         }
     }
-    locks.sort_by_key(|lock| (std::cmp::Reverse(lock.totals.1), lock.report.delegate.is_some()));
+    locks.sort_by_key(|lock| (Reverse(lock.totals.1), lock.report.delegate.is_some()));
     let has_more = locks.len() > LOCKS_MAX;
     locks.truncate(LOCKS_MAX);
+    search.contended =
+        locks.iter().filter(|lock| lock.totals.1 > 0).map(|lock| lock.resource.clone()).collect();
     for lock in &mut locks {
         if let LockResource::Flock(inode) | LockResource::Posix(inode) = lock.resource {
             lock.path = path(state, inode)?;
