@@ -22,6 +22,12 @@ FLAGS = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     "--window-size=1440,1100",
 ]
+RECORD = r"""((ids) => {
+    const text = (id) => [id, document.getElementById(id).innerText.trim().replace(/\s+/g, " ")];
+    window.recorded = [];
+    window.recorder = new MutationObserver(() => recorded.push(Object.fromEntries(ids.map(text))));
+    recorder.observe(document.body, { childList: true, subtree: true });
+})(arguments[0])"""
 
 
 class Browser:
@@ -40,6 +46,29 @@ class Browser:
     def text(self, element: str) -> str:
         """What the element with this id shows, with single spaces between its words."""
         return " ".join(self.run("document.getElementById(arguments[0]).innerText", element).split())
+
+    def devtools(self, command: str, **parameters: object) -> Any:
+        """Sends a command of the Chrome DevTools protocol."""
+        return self.call("/goog/cdp/execute", cmd=command, params=parameters)
+
+    @contextlib.contextmanager
+    def recording(self, *elements: str) -> Iterator[list[dict[str, str]]]:
+        """Yields a list that, once the block ends, has the texts of these elements after each change of the page."""
+        frames: list[dict[str, str]] = []
+        self.run(RECORD, elements)
+        yield frames
+        frames += self.run("(recorder.disconnect(), recorded)")
+
+    @contextlib.contextmanager
+    def phone(self) -> Iterator[None]:
+        """Makes the window a touch screen of 360 by 740 pixels until the block ends."""
+        self.devtools("Emulation.setDeviceMetricsOverride", width=360, height=740, deviceScaleFactor=1, mobile=True)
+        self.devtools("Emulation.setTouchEmulationEnabled", enabled=True)
+        try:
+            yield
+        finally:
+            self.devtools("Emulation.setTouchEmulationEnabled", enabled=False)
+            self.devtools("Emulation.clearDeviceMetricsOverride")
 
 
 @contextlib.contextmanager

@@ -3,8 +3,11 @@
 import contextlib
 import json
 import os
+import pty
+import select
 import signal
 import subprocess
+import termios
 import time
 import urllib.error
 import urllib.request
@@ -56,6 +59,45 @@ def running(*command: str | Path) -> Iterator[subprocess.Popen[str]]:
         finally:
             if process.returncode is None:
                 os.killpg(process.pid, signal.SIGKILL)
+
+
+@contextlib.contextmanager
+def frozen(role: str, *servers: int) -> Iterator[None]:
+    """Stops servers with SIGSTOP until the block ends."""
+    try:
+        for server in servers:
+            cluster("kill", role, str(server), "STOP")
+        yield
+    finally:
+        for server in servers:
+            cluster("kill", role, str(server), "CONT")
+
+
+class Terminal:
+    """A pseudo-terminal of 24 lines by 100 columns."""
+
+    def __init__(self) -> None:
+        self.ours, self.theirs = pty.openpty()
+        termios.tcsetwinsize(self.theirs, (24, 100))
+
+    @contextlib.contextmanager
+    def running(self, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+        """Runs zabfs on it until the block ends, then closes it."""
+        command = [os.environ["ZABFS_BIN"], *arguments]
+        with subprocess.Popen(command, stdin=self.theirs, stdout=self.theirs, start_new_session=True) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+                os.close(self.ours)
+                os.close(self.theirs)
+
+    def expect(self, text: bytes) -> None:
+        """Reads until the program has written this text."""
+        seen, deadline = b"", time.monotonic() + TIMEOUT
+        while text not in seen:
+            assert select.select([self.ours], [], [], TIMEOUT)[0] and time.monotonic() < deadline, seen[-3000:]
+            seen += os.read(self.ours, 65536)
 
 
 def writing(path: Path) -> contextlib.AbstractContextManager[subprocess.Popen[str]]:

@@ -2,12 +2,9 @@
 
 import json
 import os
-import pty
-import select
-import subprocess
 import termios
 
-from steps import CLIENT, eventually, writing
+from steps import CLIENT, Terminal, eventually, writing
 from support import TIMEOUT, zabfs
 
 NAME, SHOWN = "hot\x1b[2J\nfile", r"/hot\x1b[2J\nfile"
@@ -33,26 +30,13 @@ def test_the_busiest_client_operation_and_file_come_first(a):
 
 
 def test_it_fills_a_terminal_and_restores_it():
-    ours, theirs = pty.openpty()
-    termios.tcsetwinsize(theirs, (24, 100))
-    before = termios.tcgetattr(theirs)
-
-    def expect(text):
-        seen = b""
-        while text not in seen:
-            assert select.select([ours], [], [], TIMEOUT)[0], seen
-            seen += os.read(ours, 65536)
-
-    top = subprocess.Popen([os.environ["ZABFS_BIN"], "top"], stdin=theirs, stdout=theirs, start_new_session=True)
-    try:
-        expect(b"OPERATION")
-        os.write(ours, b"w")
-        expect(b"sorted by written")
-        os.write(ours, b"q")
-        expect(b"\x1b[?1049l")
+    terminal = Terminal()
+    before = termios.tcgetattr(terminal.theirs)
+    with terminal.running("top") as top:
+        terminal.expect(b"OPERATION")
+        os.write(terminal.ours, b"w")
+        terminal.expect(b"sorted by written")
+        os.write(terminal.ours, b"q")
+        terminal.expect(b"\x1b[?1049l")
         assert top.wait(TIMEOUT) == 0
-        assert termios.tcgetattr(theirs) == before
-    finally:
-        top.kill()
-        os.close(ours)
-        os.close(theirs)
+        assert termios.tcgetattr(terminal.theirs) == before

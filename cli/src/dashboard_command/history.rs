@@ -12,11 +12,17 @@ const POINTS_MAX: usize = 300;
 #[derive(Default, Serialize)]
 pub(super) struct History(VecDeque<Point>);
 
-/// All mounts together. Rates are per second.
 #[derive(Serialize)]
 struct Point {
-    /// Seconds since 1970.
+    /// The sample's uptime, in seconds.
     time: f64,
+    /// `None` if they were unknown.
+    rates: Option<Rates>,
+}
+
+/// All mounts together, per second.
+#[derive(Serialize)]
+struct Rates {
     read_bytes: u64,
     written_bytes: u64,
     read: Requests,
@@ -38,19 +44,27 @@ impl From<OperationStats> for Requests {
     }
 }
 
-impl History {
-    pub(super) fn push(&mut self, now: Duration, operations: &Operations) {
-        if self.0.len() == POINTS_MAX {
-            self.0.pop_front();
-        }
+impl From<&Operations> for Rates {
+    fn from(operations: &Operations) -> Self {
         let Load { read_bytes, written_bytes, .. } = Load::of(operations);
-        self.0.push_back(Point {
-            time: now.as_millis() as f64 / 1000.0,
+        Self {
             read_bytes,
             written_bytes,
             read: operations.sum(|name| name == READ).into(),
             write: operations.sum(|name| name == WRITE).into(),
             metadata: operations.sum(|name| ![READ, WRITE, LOCK_WAIT].contains(&name)).into(),
+        }
+    }
+}
+
+impl History {
+    pub(super) fn push(&mut self, uptime: Duration, operations: Option<&Operations>) {
+        if self.0.len() == POINTS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(Point {
+            time: uptime.as_millis() as f64 / 1000.0,
+            rates: operations.map(Rates::from),
         });
     }
 }

@@ -1,5 +1,6 @@
 //! `zabfs dashboard`: a read-only web page. It samples the cluster every second, however many browsers watch.
 
+mod coverage;
 mod fleet;
 mod history;
 mod placement;
@@ -8,30 +9,29 @@ mod state;
 use crate::client_arguments::ClientArguments;
 use crate::http::{self, PLAIN_TEXT, Request, Response};
 use crate::runtime::{self, Termination};
-use crate::sampler::{Sampler, map_query};
+use crate::sampler::{Feed, Sampler, map_query, term, uptime};
 use clap::Args;
-use history::History;
+use fleet::Fleet;
 use hyper::StatusCode;
-use std::cell::RefCell;
+use protocol::meta::ClusterStatus;
+use state::Cluster;
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 use std::rc::Rc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use tokio::time::MissedTickBehavior;
+use std::time::Duration;
+use tokio::sync::watch;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a sample searches for a leader before it shows that there is none.
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
-
 const FLEET_INTERVAL: Duration = Duration::from_secs(3);
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// Path, type and contents of the page's files.
-const FILES: [(&str, &str, &str); 10] = [
+const FILES: [(&str, &str, &str); 11] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
     ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
     ("/main.js", SCRIPT, include_str!("page/main.js")),
+    ("/state.js", SCRIPT, include_str!("page/state.js")),
     ("/panels.js", SCRIPT, include_str!("page/panels.js")),
     ("/fleet.js", SCRIPT, include_str!("page/fleet.js")),
     ("/cold.js", SCRIPT, include_str!("page/cold.js")),
@@ -66,12 +66,13 @@ impl DashboardCommand {
                 );
             }
             println!("The dashboard is at http://{address}/. Ctrl-C ends it.");
-            let state = Rc::new(RefCell::new("null".to_owned()));
-            let shown = state.clone();
-            let handler = async move |request| answer(&request, is_private, &shown.borrow());
+            let parts =
+                Rc::new(Parts { cluster: Feed::new(SAMPLE_INTERVAL), fleet: Feed::new(FLEET_INTERVAL) });
+            let shown = parts.clone();
+            let handler = async move |request| answer(&request, is_private, &shown);
             tokio::select! {
                 served = http::serve(listener, handler) => served?,
-                () = follow(sampler, &state) => {}
+                () = parts.follow(sampler) => {}
                 () = termination.received() => {}
             }
             Ok(ExitCode::SUCCESS)
@@ -79,42 +80,52 @@ impl DashboardCommand {
     }
 }
 
-/// Keeps `state` current, as JSON.
-async fn follow(mut sampler: Sampler, state: &RefCell<String>) {
-    let (mut history, mut ticks) = (History::default(), tokio::time::interval(SAMPLE_INTERVAL));
-    let (mut fleet, mut fleet_read) = (serde_json::Value::Null, None::<Instant>);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        let sample = sampler.sample(SAMPLE_TIMEOUT).await;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        if let Some(overview) = sample.as_ref().ok().and_then(|sample| sample.overview.as_ref().ok()) {
-            history.push(now, &overview.operations);
-        }
-        let mut shown = state::build(now, &sample, &sampler.map, &history);
-        if sample.as_ref().is_ok_and(|sample| sample.overview.is_ok()) {
-            let zookeeper = sampler.monitor.zookeeper(SAMPLE_TIMEOUT).await.ok().flatten();
-            shown["zookeeper"] = zookeeper.as_ref().map(state::zookeeper).into();
-            let snapshots = sampler.monitor.snapshots(SAMPLE_TIMEOUT).await.ok();
-            shown["snapshots"] = snapshots.as_ref().map(state::snapshots).into();
-            let cold = sampler.monitor.cold_status(SAMPLE_TIMEOUT).await.ok();
-            shown["cold"] = cold.as_ref().map(state::cold).into();
-        }
-        if let Ok(sample) = &sample {
-            // These cost the leader more, and change less often.
-            if fleet_read.is_none_or(|at| at.elapsed() >= FLEET_INTERVAL) && sample.overview.is_ok() {
-                (fleet, fleet_read) =
-                    (fleet::read(&sampler.client, &sample.status).await, Some(Instant::now()));
-                let versions = sampler.monitor.versions(SAMPLE_TIMEOUT).await.ok();
-                fleet["versions"] = versions.as_ref().map(crate::upgrade_command::summarize).into();
+/// The parts of `state.json`, as JSON. A slow request for one does not delay the other.
+struct Parts {
+    cluster: Feed<Rc<str>>,
+    fleet: Feed<Rc<str>>,
+}
+
+impl Parts {
+    /// Keeps them current, and never returns.
+    async fn follow(&self, sampler: Sampler) {
+        let (endpoint, mut cluster) = (sampler.endpoint.clone(), Cluster::new(sampler));
+        // The first status of the present leader.
+        let (leaders, mut leader) = watch::channel(None::<ClusterStatus>);
+        let follow_cluster = self.cluster.follow(async |sent| {
+            let (part, status) = cluster.read(sent).await;
+            if status.as_ref().map(term) != leaders.borrow().as_ref().map(term) {
+                self.fleet.clear();
+                leaders.send_replace(status);
             }
-            shown["fleet"] = fleet.clone();
-        }
-        state.replace(shown.to_string());
+            part
+        });
+        let follow_fleet = async {
+            loop {
+                let status = leader.borrow_and_update().clone();
+                let follow = async {
+                    if let Some(mut fleet) = status.and_then(|status| Fleet::new(&endpoint, status)) {
+                        self.fleet.follow(async |_| fleet.read().await).await;
+                    }
+                    std::future::pending::<()>().await;
+                };
+                tokio::select! {
+                    biased;
+                    _ = leader.changed() => {}
+                    () = follow => {}
+                }
+            }
+        };
+        tokio::join!(follow_cluster, follow_fleet);
+    }
+
+    fn document(&self) -> String {
+        let now = uptime();
+        state::document(self.cluster.latest(now), self.fleet.latest(now))
     }
 }
 
-fn answer(request: &Request, is_private: bool, state: &str) -> Response {
+fn answer(request: &Request, is_private: bool, parts: &Parts) -> Response {
     let host = request.headers().get(hyper::header::HOST).map(|host| host.to_str().unwrap_or_default());
     if is_private && !host.is_none_or(is_unspoofable) {
         let why = "on loopback, the dashboard answers only to 'localhost' and IP addresses\n";
@@ -123,7 +134,7 @@ fn answer(request: &Request, is_private: bool, state: &str) -> Response {
     let path = request.uri().path();
     match FILES.iter().find(|(name, ..)| *name == path) {
         Some((_, content_type, contents)) => http::respond(StatusCode::OK, content_type, *contents),
-        None if path == "/state.json" => http::respond(StatusCode::OK, "application/json", state),
+        None if path == "/state.json" => http::respond(StatusCode::OK, "application/json", parts.document()),
         None => http::respond(StatusCode::NOT_FOUND, PLAIN_TEXT, "the dashboard is at /\n"),
     }
 }

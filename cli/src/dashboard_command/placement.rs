@@ -40,19 +40,26 @@ fn server(id: DataServerId, map: &ClusterMap, maintenance: &Maintenance) -> Opti
 }
 
 /// For each pool, its groups as `[number, index in states, primary, in sync, learners]`: there may be tens of thousands.
-/// With `is_stale`, every state is `unknown`.
-pub(super) fn groups(map: &ClusterMap, is_stale: bool) -> Value {
+pub(super) fn groups(map: &ClusterMap) -> Value {
     let ids = |members: &[Member]| members.iter().map(|member| member.server).collect::<Vec<_>>();
     let pools = map.pools.iter().map(|(id, pool)| {
         let (mut states, mut groups) = (Vec::new(), Vec::new());
         for (seed, state) in group_states(map, *id) {
-            let state = if is_stale { "unknown".to_owned() } else { state };
             let index = states.iter().position(|known| *known == state).unwrap_or(states.len());
             states.extend((index == states.len()).then_some(state));
             let config = map.pgs.get(&PgId { pool: *id, seed }).cloned().unwrap_or_default();
             groups.push(json!([seed, index, config.primary, ids(&config.in_sync), ids(&config.learners)]));
         }
         json!({"id": id, "name": pool.name, "size": pool.size, "states": states, "groups": groups})
+    });
+    pools.collect()
+}
+
+/// The [`groups`] of a map that no leader confirms: each has only its number and the state `unknown`.
+pub(super) fn unknown_groups(map: &ClusterMap) -> Value {
+    let pools = map.pools.iter().map(|(id, pool)| {
+        let groups: Value = group_states(map, *id).map(|(seed, _)| json!([seed, 0])).collect();
+        json!({"id": id, "name": pool.name, "size": pool.size, "states": ["unknown"], "groups": groups})
     });
     pools.collect()
 }

@@ -5,23 +5,22 @@ mod view;
 
 use crate::client_arguments::ClientArguments;
 use crate::runtime::{self, Termination};
-use crate::sampler::Sampler;
+use crate::sampler::{Feed, REQUEST_TIMEOUT, Sample, Sampler, uptime};
 use anyhow::anyhow;
 use clap::Args;
-use protocol::monitor::Query;
+use protocol::monitor::{Query, REPORT_INTERVAL};
 use protocol::units;
 use screen::Screen;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
+use std::rc::Rc;
 use std::time::Duration;
-use tokio::sync::watch;
 use view::{Order, View};
 
-/// How long a sample searches for a leader, on the screen and in a batch.
-const SCREEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a sample in a batch waits for a leader.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the size of the terminal is checked.
-const RESIZE_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the latest sample, its age and the size of the terminal are checked.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 const CONTROL_C: u8 = 3;
 
 #[derive(Debug, Args)]
@@ -71,7 +70,7 @@ impl TopCommand {
             if number > 0 {
                 tokio::time::sleep(Duration::from_secs(self.interval.into())).await;
             }
-            let mut view = take(&mut sampler, BATCH_TIMEOUT).await.map_err(|why| anyhow!(why))?;
+            let mut view = await_view(&mut sampler).await.map_err(|why| anyhow!(why))?;
             view.sort(self.sort);
             if self.json {
                 println!("{}", serde_json::to_string(&view)?);
@@ -84,17 +83,25 @@ impl TopCommand {
     }
 
     async fn fill_screen(&self, mut sampler: Sampler) -> anyhow::Result<()> {
-        let (samples, mut latest) = watch::channel(Err("waiting for the metadata leader".to_owned()));
-        let interval = Duration::from_secs(self.interval.into());
+        let feed = Rc::new(Feed::new(Duration::from_secs(self.interval.into())));
+        let followed = feed.clone();
         tokio::task::spawn_local(async move {
-            while samples.send(take(&mut sampler, SCREEN_TIMEOUT).await).is_ok() {
-                tokio::time::sleep(interval).await;
-            }
+            let take = async |_| {
+                let sample = sampler.poll().await?;
+                view_of(&sample, &mut sampler).await
+            };
+            followed.follow(take).await;
         });
         let (mut termination, mut order) = (Termination::catch(), self.sort);
         let (mut screen, mut keys) = Screen::enter()?;
         loop {
-            let sample = latest.borrow_and_update().clone();
+            let sample = match feed.latest(uptime()) {
+                None => Err("waiting for the metadata leader".to_owned()),
+                Some(last) if last.is_outdated() => {
+                    Err(format!("unknown: the last sample is {} s old", last.age.as_secs()))
+                }
+                Some(last) => last.value,
+            };
             screen.draw(|height| match sample {
                 Ok(mut view) => {
                     view.sort(order);
@@ -108,14 +115,25 @@ impl TopCommand {
                     None | Some(b'q' | CONTROL_C) => return Ok(()),
                     Some(key) => order = Order::of_key(key).unwrap_or(order),
                 },
-                _ = tokio::time::timeout(RESIZE_INTERVAL, latest.changed()) => {}
+                () = tokio::time::sleep(REDRAW_INTERVAL) => {}
             }
         }
     }
 }
 
-async fn take(sampler: &mut Sampler, limit: Duration) -> Result<View, String> {
-    let sample = sampler.sample(limit).await?;
-    let view = View::new(&sample.status, &sample.overview?);
-    Ok(view.with_hints(&sampler.monitor.write_through_suggestions(limit).await.unwrap_or_default()))
+/// Waits for a leader that has the reports of the mounts.
+async fn await_view(sampler: &mut Sampler) -> Result<View, String> {
+    let deadline = uptime() + BATCH_TIMEOUT;
+    loop {
+        let sample = sampler.sample(BATCH_TIMEOUT).await?;
+        if sample.overview.is_err() || sample.activity().is_ok() || uptime() >= deadline {
+            return view_of(&sample, sampler).await;
+        }
+        tokio::time::sleep(REPORT_INTERVAL).await;
+    }
+}
+
+async fn view_of(sample: &Sample, sampler: &mut Sampler) -> Result<View, String> {
+    let view = View::new(&sample.status, sample.activity()?, sample.unreported().len());
+    Ok(view.with_hints(&sampler.monitor.write_through_suggestions(REQUEST_TIMEOUT).await.unwrap_or_default()))
 }

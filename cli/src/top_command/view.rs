@@ -1,5 +1,6 @@
 //! One sample as three tables. Pure.
 
+use crate::sampler::load_of;
 use clap::ValueEnum;
 use fs_client::status_text::bytes;
 use protocol::SessionId;
@@ -56,7 +57,11 @@ impl Line {
 #[derive(Clone, Serialize)]
 pub(super) struct View {
     problems: usize,
+    /// Data servers whose problems the leader does not know yet.
+    unreported_data_servers: usize,
     sessions: usize,
+    /// Sessions that do not report their load.
+    unmeasured_sessions: usize,
     total: Load,
     clients: Vec<Row>,
     operations: Vec<Row>,
@@ -110,7 +115,7 @@ impl Row {
 }
 
 impl View {
-    pub(super) fn new(status: &ClusterStatus, overview: &Overview) -> Self {
+    pub(super) fn new(status: &ClusterStatus, overview: &Overview, unreported_data_servers: usize) -> Self {
         let clients = status.sessions.iter().filter_map(|session| {
             let (load, stats) = overview.clients.get(&session.session)?;
             let name = format!("{}:{}", escape(&session.info.host), escape(&session.info.mountpoint));
@@ -138,7 +143,13 @@ impl View {
         });
         Self {
             problems: status.problems().len(),
+            unreported_data_servers,
             sessions: status.sessions.len(),
+            unmeasured_sessions: status
+                .sessions
+                .iter()
+                .filter(|one| load_of(one, overview).is_none())
+                .count(),
             total: Load::of(&overview.operations),
             clients: clients.collect(),
             operations: operations.collect(),
@@ -192,12 +203,17 @@ impl View {
 
     fn summary(&self) -> String {
         let health = match self.problems {
+            0 if self.unreported_data_servers > 0 => "health unknown".to_owned(),
             0 => "healthy".to_owned(),
             1 => "1 problem".to_owned(),
             count => format!("{count} problems"),
         };
+        let unmeasured = match self.unmeasured_sessions {
+            0 => String::new(),
+            count => format!(" ({count} not measured)"),
+        };
         format!(
-            "{health}, {} of {} clients busy, {} requests/s, read {}/s, written {}/s",
+            "{health}, {} of {} clients busy{unmeasured}, {} requests/s, read {}/s, written {}/s",
             self.clients.len(),
             self.sessions,
             self.total.requests,

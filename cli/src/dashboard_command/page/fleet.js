@@ -1,25 +1,25 @@
-// The panels of events, and of quotas, the trash and backups.
+// The panels of events, of quotas, the trash and backups, and of snapshots.
 
-import { bar, bytes, clock, count, duration, el, muted, name, pill, plural, show, table } from "./text.js";
+import { bar, bytes, count, duration, el, muted, name, outOf, pill, plural, sum, table, wideTable } from "./text.js";
 
 /** Most quotas that are listed, fullest first. */
 const QUOTAS_MAX = 50;
-const UNKNOWN = "The leader does not tell; it may need an upgrade.";
 
-export function events({ fleet, time }) {
-  if (!fleet?.events) return show("events", muted(UNKNOWN));
-  if (fleet.events.length === 0) return show("events", muted("Nothing has been recorded."));
+/** The time since `time`. Both are by the leader's clock, from which the dashboard's and the browser's may differ. */
+const since = (time, { now }) => duration(Math.max(0, now - time));
+
+export function events(all, { cluster }) {
+  if (all.length === 0) return muted("Nothing has been recorded.");
   const day = (seconds) => new Date(seconds * 1000).toLocaleDateString("sv-SE");
-  const when = (seconds) => (day(seconds) === day(time) ? clock(seconds) : `${day(seconds)} ${clock(seconds)}`);
+  const clock = (seconds) => new Date(seconds * 1000).toLocaleTimeString("en-GB");
+  const when = (seconds) => (day(seconds) === day(cluster.now) ? clock(seconds) : `${day(seconds)} ${clock(seconds)}`);
   const row = (event) => [muted(when(event.time)), pill(event.is_warning ? "warning" : "idle", event.kind), name(event.text)];
-  show("events", table(["Time", "Kind", "Event"], 3, fleet.events.toReversed().map(row)));
+  return table(["Time", "Kind", "Event"], 3, all.toReversed().map(row));
 }
 
-export function usage({ fleet, time }) {
-  if (!fleet?.usage) return show("usage", muted(UNKNOWN));
-  const { quotas, has_more_quotas: hasMore, trash, last_backup: lastBackup } = fleet.usage;
+export function usage({ quotas, has_more_quotas: hasMore, trash, last_backup: lastBackup }, { cluster }) {
   const share = (quota) => Math.max(quota.bytes / (quota.limits.bytes ?? Infinity), quota.inodes / (quota.limits.inodes ?? Infinity));
-  const of = (used, limit, format) => (limit === null ? format(used) : `${format(used)} of ${format(limit)}`);
+  const of = (used, limit, format) => (limit === null ? format(used) : outOf(used, limit, format));
   const row = (quota) => [
     name(quota.path),
     bar(share(quota) >= 1 ? "error" : share(quota) >= 0.85 ? "warning" : "ok", share(quota)),
@@ -27,12 +27,27 @@ export function usage({ fleet, time }) {
     of(quota.inodes, quota.limits.inodes, count),
   ];
   const listed = quotas.toSorted((a, b) => share(b) - share(a)).slice(0, QUOTAS_MAX);
-  const age = lastBackup === null ? "none is known" : `${duration(Math.max(0, Math.round(time - lastBackup)))} ago`;
-  show(
-    "usage",
+  return [
     el("p", el("b", "Trash: "), trash ? `${bytes(trash.bytes)} in ${plural(trash.entries, "name")}` : "being counted"),
-    el("p", el("b", "Last scheduled backup: "), age),
-    listed.length > 0 ? table(["Quota", "", "Size", "Inodes"], 2, listed.map(row)) : el("p.muted.note", "No directory has a quota."),
+    el("p", el("b", "Last scheduled backup: "), lastBackup === null ? "none is known" : `${since(lastBackup, cluster)} ago`),
+    listed.length > 0 ? wideTable(["Quota", "", "Size", "Inodes"], 2, listed.map(row)) : el("p.muted.note", "No directory has a quota."),
     (hasMore || listed.length < quotas.length) && el("p.muted.note", "There are more; 'zabfs quota list' shows all."),
-  );
+  ];
+}
+
+export function snapshots(all, { cluster }) {
+  if (all.directories.length + all.deleting === 0) return null;
+  const row = ({ path, is_removed: isRemoved, keep, missed, count: number, newest }) => [
+    el("span", name(path), isRemoved && [" ", pill("idle", "removed")]),
+    el("span", keep === "none" ? muted("–") : keep, ...missed.map((period) => [" ", pill("warning", `${period} missed`)])),
+    newest ? name(newest.name) : muted("–"),
+    newest ? since(newest.time, cluster) : muted("–"),
+    count(number),
+  ];
+  const unlisted = all.count - sum(all.directories, (directory) => directory.count);
+  return [
+    all.directories.length > 0 && wideTable(["Directory", "Schedule", "Newest", "Age", "Snapshots"], 3, all.directories.map(row)),
+    unlisted > 0 && el("p.muted.note", `${count(unlisted)} more; 'zabfs snapshot list' shows all.`),
+    all.deleting > 0 && el("p.muted.note", `The space of ${plural(all.deleting, "deleted snapshot")} is being given back.`),
+  ];
 }

@@ -7,6 +7,9 @@ const [PITCH_MIN, PITCH_MAX] = [4, 20];
 /** What all maps together should fit into. */
 const HEIGHT = 150;
 
+/** The group that was last pointed at or tapped, as `{ id, seed }` of its pool and itself. */
+let selected = null;
+
 export function tone(state) {
   if (state === "active+clean") return "ok";
   if (state === "unknown" || state === "creating") return "idle";
@@ -14,16 +17,23 @@ export function tone(state) {
   return /recovering|splitting|peering/.test(state) && !state.includes("degraded") ? "busy" : "warning";
 }
 
-function describe(pool, [seed, state, primary, inSync, learners]) {
+function describe(pool, [, state, primary, inSync, learners]) {
+  if (!inSync) return ` is ${pool.states[state]}.`;
   const replicas = inSync.map((server) => (server === primary ? `${server} (primary)` : server)).join(", ");
-  return [
-    el("b", `${pool.id}.${seed.toString(16)}`),
-    ` is ${pool.states[state]}. Replicas on data servers: ${replicas || "none"}.`,
-    learners.length > 0 && ` Being copied to ${learners.join(", ")}.`,
-  ];
+  const copying = learners.length > 0 ? ` Being copied to ${learners.join(", ")}.` : "";
+  return ` is ${pool.states[state]}. Replicas on data servers: ${replicas || "none"}.${copying}`;
 }
 
-function map(pool, width, wantedPitch) {
+/** Describes the selected group as it is in `pools`, which may be unknown. */
+export function showSelectedGroup(pools) {
+  if (!selected) return;
+  const pool = pools?.find(({ id }) => id === selected.id);
+  const group = pool?.groups.find(([seed]) => seed === selected.seed);
+  const absence = pools ? " no longer exists." : " is unknown.";
+  show("group", el("b", `${selected.id}.${selected.seed.toString(16)}`), group ? describe(pool, group) : absence);
+}
+
+function map(pool, width, wantedPitch, onSelect) {
   const columns = Math.max(1, Math.floor(width / wantedPitch));
   const pitch = width / columns;
   const [canvas, ratio] = [el("canvas"), window.devicePixelRatio];
@@ -39,27 +49,33 @@ function map(pool, width, wantedPitch) {
     context.roundRect((at % columns) * pitch, Math.floor(at / columns) * pitch, side, side, side / 6);
     context.fill();
   });
-  canvas.addEventListener("pointermove", ({ offsetX, offsetY }) => {
+  const select = ({ offsetX, offsetY }) => {
     const group = pool.groups[Math.floor(offsetY / pitch) * columns + Math.floor(offsetX / pitch)];
-    if (group) show("group", describe(pool, group));
-  });
+    if (!group) return;
+    selected = { id: pool.id, seed: group[0] };
+    onSelect();
+  };
+  canvas.addEventListener("pointermove", select);
+  // A click would be lost if the canvas were replaced during the tap.
+  canvas.addEventListener("pointerdown", select);
   return canvas;
 }
 
-export function groups({ pools, status }) {
-  const box = document.getElementById("groups");
+export function groups(pools, { cluster }) {
+  const width = document.getElementById("groups").clientWidth;
   const total = pools.reduce((all, pool) => all + pool.groups.length, 1);
-  const pitch = Math.min(Math.max(Math.sqrt((box.clientWidth * HEIGHT) / total), PITCH_MIN), PITCH_MAX);
+  const pitch = Math.min(Math.max(Math.sqrt((width * HEIGHT) / total), PITCH_MIN), PITCH_MAX);
   const section = (pool) => {
-    const stored = status.pools.find(({ id }) => id === pool.id)?.bytes ?? 0;
+    const space = cluster.pools?.find(({ id }) => id === pool.id);
     const entry = (state, index) =>
       el(`li.${tone(state)}`, el("b", count(pool.groups.filter((group) => group[1] === index).length)), ` ${state}`);
     return el(
       "div.pool",
-      el("p", el("b", name(pool.name)), muted(` · ${pool.size}× replicated · ${bytes(stored)}`)),
-      map(pool, box.clientWidth, pitch),
+      el("p", el("b", name(pool.name)), muted(` · ${pool.size}× replicated`)),
+      el("p.muted", `Stored: ${bytes(space?.stored)} · available: ${bytes(space?.available)}`),
+      map(pool, width, pitch, () => showSelectedGroup(pools)),
       el("ul.legend", pool.states.map(entry)),
     );
   };
-  box.replaceChildren(...(pools.length > 0 ? pools.map(section) : [muted("No leader has sent the cluster map.")]));
+  return pools.length > 0 ? pools.map(section) : muted("There is no pool yet.");
 }

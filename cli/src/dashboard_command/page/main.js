@@ -1,19 +1,29 @@
-// Polls state.json and draws it. What is no longer current turns gray.
+// Draws the parts of state.json. An outdated part turns gray, and an unknown panel gives the reason.
 
 import { cold } from "./cold.js";
-import * as fleet from "./fleet.js";
-import { groups } from "./groups.js";
-import * as panels from "./panels.js";
+import { events, snapshots, usage } from "./fleet.js";
+import { groups, showSelectedGroup } from "./groups.js";
+import { figures, locks, problems, quorum, recovery, sessions, tree, zookeeper } from "./panels.js";
 import { linear, logarithmic, plot } from "./plot.js";
-import { clock, count, latency, rate, show } from "./text.js";
+import { isDisconnected, part, poll } from "./state.js";
+import { count, duration, latency, muted, name, rate, show } from "./text.js";
 
-const POLL_MS = 1000;
-const TIMEOUT_MS = 10000;
+/** How often the ages are checked. */
+const TICK_MS = 250;
 
-const byKind = (field) => Object.fromEntries(["read", "write", "metadata"].map((kind) => [kind, (point) => point[kind][field]]));
+/**
+ * The panels of each part, by the key of their contents and the id of their element. Each is given its contents and the
+ * values of the parts, and returns the element's children, or null to hide its section.
+ */
+const PANELS = {
+  cluster: { quorum, recovery, tree, groups, zookeeper, cold, sessions, locks },
+  fleet: { events, usage, snapshots },
+};
+
+const byKind = (field) => Object.fromEntries(["read", "write", "metadata"].map((kind) => [kind, (rates) => rates[kind][field]]));
 const plots = [
   plot("throughput", {
-    series: { read: (point) => point.read_bytes, write: (point) => point.written_bytes },
+    series: { read: (rates) => rates.read_bytes, write: (rates) => rates.written_bytes },
     axis: linear(1024, 4 * 1024 ** 2),
     format: rate,
     filled: true,
@@ -22,40 +32,83 @@ const plots = [
   plot("latency", { series: byKind("p99"), axis: logarithmic, format: latency }),
 ];
 
-function verdict(tone, text) {
+const sectionOf = (id) => document.getElementById(id).closest("section");
+const oldness = ({ age }) => `${duration(Math.floor(age))} old`;
+const notice = (text, detail) => [{ severity: "idle", text, detail }];
+
+/** The tone and text of the verdict, and the problems behind it. */
+function judge(cluster) {
+  if (isDisconnected() && (!cluster || cluster.isOutdated)) {
+    return ["idle", "Disconnected", notice("the dashboard process does not answer", "The cluster may be fine.")];
+  }
+  if (!cluster) return ["idle", "Connecting", []];
+  if (cluster.isOutdated) {
+    return ["idle", "Outdated", notice("there is no current sample of the cluster", "The gray figures may have changed.")];
+  }
+  const { problems: found, unreported } = cluster.value;
+  const whose = unreported.length === 1 ? `data server ${unreported[0]} has` : `${unreported.length} data servers have`;
+  const gaps = unreported.length > 0 ? notice(`${whose} not reported to the leader yet`, "Problems may be missing here.") : [];
+  if (found.length === 0) return gaps.length > 0 ? ["idle", "Unknown", gaps] : ["ok", "Healthy", []];
+  return [found[0].severity, found[0].severity === "error" ? "Critical" : "Degraded", [...found, ...gaps]];
+}
+
+function showTitle(verdict) {
+  const title = `${verdict} · zabfs`;
+  if (document.title !== title) document.title = title;
+}
+
+/** Shows all that changes as the parts grow older. */
+function drawAges() {
+  const [cluster, fleet] = [part("cluster"), part("fleet")];
+  const [tone, verdict, found] = judge(cluster);
   document.getElementById("verdict").className = `pill ${tone}`;
-  show("verdict", text);
-  document.title = `${text} · zabfs`;
+  show("verdict", verdict);
+  showTitle(verdict);
+  show("problems", problems(found));
+  const isLive = Boolean(cluster?.value.id) && !cluster.isOutdated;
+  show("updated", cluster?.isOutdated ? oldness(cluster) : isLive && "live");
+  document.getElementById("panels").classList.toggle("outdated", !isLive);
+  for (const id of Object.keys(PANELS.fleet)) {
+    sectionOf(id).classList.toggle("outdated", Boolean(fleet?.isOutdated));
+    sectionOf(id).querySelector("h2").dataset.age = fleet?.isOutdated ? oldness(fleet) : "";
+  }
+  if (cluster?.isOutdated) plots.forEach((drawPlot) => drawPlot(cluster));
 }
 
-function draw(state) {
-  if (state.problems.length === 0) verdict("ok", "Healthy");
-  else if (state.problems[0].severity === "error") verdict("error", "Critical");
-  else verdict("warning", "Degraded");
-  panels.problems(state);
-  document.getElementById("panels").classList.toggle("outdated", !state.status);
-  if (!state.status) return;
-  show("cluster", `cluster ${state.status.cluster.slice(0, 8)}`);
-  show("updated", `updated ${clock(state.time)}`);
-  plots.forEach((drawPlot) => drawPlot(state.history, state.time));
-  [panels.figures, panels.quorum, panels.recovery, panels.tree, groups, cold, fleet.events, fleet.usage, panels.zookeeper, panels.snapshots, panels.sessions, panels.locks].forEach((panel) => panel(state));
-}
-
-async function fetchState() {
+/** The children of a panel whose `contents` are `{ Ok }` or `{ Err }`. */
+function fill(panel, contents, values) {
+  if ("Err" in contents) return muted("Unknown: ", name(contents.Err.replace(/\.$/, "")), ".");
   try {
-    return await (await fetch("state.json", { signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
-  } catch {
-    verdict("idle", "Disconnected");
-    panels.problems({ problems: [{ severity: "idle", text: "the dashboard process does not answer", detail: "The cluster may be fine." }] });
-    document.getElementById("panels").classList.add("outdated");
-    return null;
+    return panel(contents.Ok, values);
+  } catch (error) {
+    // The panel's previous contents would pass for current.
+    reportError(error);
+    return fill(panel, { Err: "the page cannot draw this; reload it" });
   }
 }
 
-async function poll() {
-  const state = await fetchState();
-  setTimeout(poll, POLL_MS);
-  if (state) draw(state);
+function draw() {
+  drawAges();
+  const [cluster, fleet] = [part("cluster"), part("fleet")];
+  if (!cluster) return;
+  const values = { cluster: cluster.value, fleet: fleet?.isOutdated ? null : fleet?.value };
+  const missing = { Err: cluster.value.reason ?? "the leader has not answered yet" };
+  show("cluster", cluster.value.id ? `cluster ${cluster.value.id.slice(0, 8)}` : null);
+  show("figures", fill(figures, { Ok: cluster.value }));
+  plots.forEach((drawPlot) => drawPlot(cluster));
+  for (const [source, panels] of Object.entries(PANELS)) {
+    for (const [id, panel] of Object.entries(panels)) {
+      const children = fill(panel, part(source)?.value[id] ?? missing, values);
+      sectionOf(id).hidden = children === null;
+      show(id, children);
+    }
+  }
+  showSelectedGroup(cluster.value.groups?.Ok);
 }
 
-poll();
+setInterval(drawAges, TICK_MS);
+// Timers are slow in a hidden tab, and stop in a frozen one, whose title stays visible.
+document.addEventListener("visibilitychange", drawAges);
+document.addEventListener("resume", drawAges);
+document.addEventListener("freeze", () => showTitle("Paused"));
+poll(draw);

@@ -1,11 +1,11 @@
 // Line plots of the last minutes, as SVG.
 
-import { clock, el } from "./text.js";
+import { UNKNOWN, duration, el } from "./text.js";
 
 const [HEIGHT, LEFT, TOP, BOTTOM] = [140, 64, 8, 20];
 /** Seconds shown: the shortest span that holds the history. */
 const SPANS = [60, 120, 300];
-/** Points that are further apart, in seconds, are not joined: there was no leader. */
+/** Points that are further apart, in seconds, are not joined: samples are missing. */
 const GAP = 3.5;
 
 function svg(tag, attributes, text = "") {
@@ -44,17 +44,19 @@ function runs(points, value) {
   return found;
 }
 
-/** Returns the function that draws a history into element `id`. `series` maps names to a point's value. */
+/** Returns the function that draws the history of the cluster's part into element `id`. `series` maps names to one of a point's rates. */
 export function plot(id, { series, axis, format, filled }) {
   const box = document.getElementById(id);
+  const curves = Object.entries(series).map(([kind, of]) => [kind, (point) => point.rates && of(point.rates)]);
   let [last, pointer] = [null, null];
 
-  function draw(history, now) {
-    last = [history, now];
+  function draw(cluster) {
+    last = cluster;
+    const [history, now] = [cluster.value.history, cluster.value.time + cluster.age];
     const width = box.clientWidth;
     const span = SPANS.find((seconds) => now - (history[0]?.time ?? now) <= seconds) ?? SPANS.at(-1);
     const points = history.filter((point) => now - point.time <= span);
-    const all = Object.values(series).flatMap((value) => points.map(value));
+    const all = curves.flatMap(([, value]) => points.map(value));
     const { ticks, share } = axis(all.filter((value) => value !== null));
     const x = (time) => width - 1 - ((now - time) / span) * (width - 1 - LEFT);
     const y = (value) => HEIGHT - BOTTOM - share(value) * (HEIGHT - BOTTOM - TOP);
@@ -66,7 +68,7 @@ export function plot(id, { series, axis, format, filled }) {
     }
     image.append(svg("text", { x: LEFT, y: HEIGHT - 3 }, `${span / 60} min ago`));
     image.append(svg("text", { x: width, y: HEIGHT - 3, "text-anchor": "end" }, "now"));
-    for (const [kind, value] of Object.entries(series)) {
+    for (const [kind, value] of curves) {
       for (const run of runs(points, value)) {
         const path = `M${run.map((point) => `${x(point.time).toFixed(1)},${y(value(point)).toFixed(1)}`).join("L")}`;
         if (filled) image.append(svg("path", { class: `area ${kind}`, d: `${path}V${y(0)}H${x(run[0].time)}Z` }));
@@ -80,19 +82,22 @@ export function plot(id, { series, axis, format, filled }) {
     if (pointed) {
       const at = x(pointed.time);
       image.append(svg("line", { class: "cursor", x1: at, x2: at, y1: TOP, y2: HEIGHT - BOTTOM }));
-      image.append(svg("text", { x: (LEFT + width) / 2, y: HEIGHT - 3, "text-anchor": "middle" }, clock(pointed.time)));
+      const label = `${duration(Math.round(now - pointed.time))} ago`;
+      image.append(svg("text", { x: (LEFT + width) / 2, y: HEIGHT - 3, "text-anchor": "middle" }, label));
     }
-    const shown = pointed ?? points.findLast((point) => now - point.time <= GAP);
-    const entry = ([kind, value]) =>
-      el(`li.${kind}`, `${kind} `, el("b", shown && value(shown) !== null ? format(value(shown)) : "–"));
-    box.replaceChildren(el("ul.legend", Object.entries(series).map(entry)), image);
+    const shown = pointed ?? (cluster.isOutdated ? null : history.at(-1));
+    // Without requests there is no latency.
+    const text = (value) => (value === null ? "–" : format(value));
+    const entry = ([kind, value]) => el(`li.${kind}`, `${kind} `, el("b", shown?.rates ? text(value(shown)) : UNKNOWN));
+    box.replaceChildren(el("ul.legend", curves.map(entry)), image);
   }
 
   const point = (at) => {
     pointer = at;
-    if (last) draw(...last);
+    if (last) draw(last);
   };
   box.addEventListener("pointermove", (event) => point(event.clientX - box.getBoundingClientRect().left));
+  box.addEventListener("pointercancel", () => point(null));
   box.addEventListener("pointerleave", () => point(null));
   return draw;
 }
