@@ -57,9 +57,7 @@ fn flushers() -> MutexGuard<'static, BTreeSet<u32>> {
 
 /// Runs a call during which [`is_flushing`] knows this thread.
 pub(super) fn flushing<T>(call: impl FnOnce() -> T) -> T {
-    #[allow(unsafe_code, reason = "gettid(2) has no safe wrapper in our dependencies")]
-    // SAFETY: it takes no argument, and cannot fail.
-    let thread = unsafe { libc::gettid() }.cast_unsigned();
+    let thread = rustix::thread::gettid().as_raw_pid().cast_unsigned();
     flushers().insert(thread);
     let result = call();
     flushers().remove(&thread);
