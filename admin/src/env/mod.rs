@@ -165,6 +165,7 @@ pub(crate) trait Cluster {
         expired: &'a [Vec<u8>],
     ) -> Pending<'a, Admission>;
     /// Listens as a data server, and has metadata servers call back. False only if one has tried in vain, and none has succeeded.
+    /// The port is free again when it returns.
     fn is_reachable<'a>(
         &'a self,
         credentials: &'a Credentials,

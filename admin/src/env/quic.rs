@@ -32,6 +32,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// For the handshakes that look for the cause of a failure.
 const CAUSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// For telling peers that their connections are closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) struct Quic;
 
@@ -60,24 +62,36 @@ impl Cluster for Quic {
         callers: &'a [SocketAddr],
     ) -> Pending<'a, bool> {
         Box::pin(async move {
-            let config = TransportConfig { accept_roles: Roles::ALL, ..TransportConfig::default() };
-            // Otherwise the server runs already.
-            let Ok(endpoint) = Endpoint::bind(listen, Arc::new(credentials.identity()?), config) else {
-                return Ok(true);
-            };
-            let (request, mut is_closed) = (access::Request::Fleet(fleet::Request::CallBack), false);
-            let ask = |caller: &SocketAddr| fs_client::meta::access::ask_server(&endpoint, *caller, &request);
-            let mut calls = FuturesUnordered::from_iter(callers.iter().map(ask));
-            while let Some(answer) = calls.next().await {
-                match answer {
-                    Ok(Ok(access::Reply::Fleet(fleet::Reply::Reached(true)))) => return Ok(true),
-                    Ok(Ok(_)) => is_closed = true,
-                    _ => {}
-                }
-            }
-            Ok(!is_closed)
+            let (identity, callers) = (credentials.identity()?, callers.to_vec());
+            // An endpoint's tasks keep its socket after it is dropped. They end with their runtime, so it gets one of its own.
+            let listening = tokio::task::spawn_blocking(move || {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+                Ok(runtime.block_on(is_called_back(identity, listen, &callers)))
+            });
+            listening.await.map_err(failure)?
         })
     }
+}
+
+/// Listens at `listen`, and asks the callers to connect to it.
+async fn is_called_back(identity: Identity, listen: SocketAddr, callers: &[SocketAddr]) -> bool {
+    let config = TransportConfig { accept_roles: Roles::ALL, ..TransportConfig::default() };
+    // Otherwise the server runs already.
+    let Ok(endpoint) = Endpoint::bind(listen, Arc::new(identity), config) else { return true };
+    let (request, mut is_closed) = (access::Request::Fleet(fleet::Request::CallBack), false);
+    let ask = |caller: &SocketAddr| fs_client::meta::access::ask_server(&endpoint, *caller, &request);
+    let mut calls = FuturesUnordered::from_iter(callers.iter().map(ask));
+    let is_reached = loop {
+        match calls.next().await {
+            Some(Ok(Ok(access::Reply::Fleet(fleet::Reply::Reached(true))))) => break true,
+            Some(Ok(Ok(_))) => is_closed = true,
+            Some(_) => {}
+            None => break !is_closed,
+        }
+    };
+    endpoint.close("the port has been tested");
+    _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
+    is_reached
 }
 
 /// Asks the token's servers, and the leader that they name, until one decides.

@@ -1,7 +1,8 @@
-//! The contract that the real and the simulated [`Host`] both keep.
+//! The contract that the real and the simulated [`Host`] and [`Cluster`] both keep.
 
-use super::Host;
 use super::files::{PUBLIC, PUBLIC_DIR};
+use super::{Cluster, Credentials, Host};
+use protocol::identity::{Authority, Limits, Role};
 use std::io::ErrorKind::{AddrNotAvailable, AlreadyExists, DirectoryNotEmpty, NotFound, WouldBlock};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -63,6 +64,20 @@ fn keeps_the_contract(host: &dyn Host, base: &Path) {
     assert_eq!(host.source_address((own.ip(), 1).into()), Some(own.ip()));
 }
 
+/// The server whose port is tested starts next, and the thread waits for it.
+async fn frees_a_tested_port(host: &dyn Host, cluster: &dyn Cluster) {
+    let authority = Authority::import(&host.generate_authority().unwrap()).unwrap();
+    let day = std::time::Duration::from_secs(86_400);
+    let issued = authority.issue(Role::Data, "data-1", 1, &Limits::default(), day).unwrap();
+    let credentials =
+        Credentials { authority: issued.ca_pem, certificate: issued.certificate_pem, key: issued.key_pem };
+    // Below the ephemeral ports, and at an address that no other test uses.
+    let listen = ([127, 0, 0, 201], 7201).into();
+    host.probe_port(listen).expect("the port is free before its test");
+    assert_eq!(cluster.is_reachable(&credentials, listen, &[]).await, Ok(true));
+    host.probe_port(listen).expect("the port is free after its test");
+}
+
 /// The time by which certificates are signed.
 pub(crate) fn real_time() -> std::time::SystemTime {
     std::time::SystemTime::now()
@@ -81,4 +96,14 @@ fn the_real_host_keeps_the_contract() {
 #[test]
 fn the_simulated_host_keeps_the_contract() {
     crate::simulation::with_host(|host| keeps_the_contract(host, Path::new("/var/lib")));
+}
+
+#[tokio::test]
+async fn the_real_network_frees_a_tested_port() {
+    frees_a_tested_port(&super::linux::Linux, &super::quic::Quic).await;
+}
+
+#[test]
+fn the_simulated_network_frees_a_tested_port() {
+    crate::simulation::with_env(async |env| frees_a_tested_port(&*env.host, &*env.cluster).await);
 }

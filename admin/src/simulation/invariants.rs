@@ -24,6 +24,7 @@ pub(super) struct Checks {
     pub(super) clones: u64,
     pub(super) refusals: u64,
     pub(super) successes: u64,
+    pub(super) starts: u64,
     pub(super) authorities: u64,
 }
 

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `disk`, `ensemble`, `world` | file systems, metadata servers and data servers |
 //! | `process`, `network` | the traits of `env`, and the faults |
+//! | `resources` | the locks and ports that processes hold |
 //! | `invariants` | what has to hold after every effect, and after every command |
 //! | `scenarios`, `sweep` | a situation for each command, which is interrupted after every effect |
 //! | `refusals`, `background`, `seeded` | commands that must fail; the upkeep; random commands with random faults |
@@ -15,18 +16,21 @@ mod invariants;
 mod network;
 mod process;
 mod refusals;
+mod resources;
 mod scenarios;
 mod seeded;
 mod sweep;
 mod world;
 
 use crate::command::{Command, Mode};
-use crate::env::Host;
+use crate::env::{Env, Host};
 use crate::error::Result;
+use crate::machine::service::PAUSE;
 use crate::runner::Runner;
 use crate::{Supervision, Upkeep};
 use invariants::Checks;
-use process::{Fault, Locks, Process, Trace};
+use process::{Fault, Process, Trace};
+use resources::{Resource, Resources};
 use std::cell::{Cell, RefCell};
 use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
@@ -47,6 +51,8 @@ struct Flaws {
     hides_originals: bool,
     /// Every sentence of a server is replaced by gibberish.
     garbles_messages: bool,
+    /// A process keeps the port that it has tested, until it ends.
+    keeps_tested_port: bool,
 }
 
 /// The two parts of a system's `zabfs serve`. Each is taken out while it runs.
@@ -64,7 +70,9 @@ type Interlude = Box<dyn FnOnce(&Rc<Simulation>)>;
 
 struct Simulation {
     world: RefCell<World>,
-    locks: Locks,
+    resources: Resources,
+    /// The number of processes so far.
+    processes: Cell<u64>,
     daemons: RefCell<Vec<Daemon>>,
     flaws: Flaws,
     runs_upkeep: Cell<bool>,
@@ -95,13 +103,19 @@ pub(crate) fn with_host<T>(test: impl FnOnce(&dyn Host) -> T) -> T {
     test(&Process::new(&Simulation::new(World::new(1), Flaws::default()), 0, None))
 }
 
+/// The environment of a process on a simulated system.
+pub(crate) fn with_env(test: impl AsyncFnOnce(&Env)) {
+    block_on(test(&Process::new(&Simulation::new(World::new(1), Flaws::default()), 0, None).env()));
+}
+
 impl Simulation {
     fn new(world: World, flaws: Flaws) -> Rc<Self> {
         let daemons = RefCell::new(world.systems.iter().map(|_| Daemon::default()).collect());
-        let (locks, interlude, checks) = Default::default();
+        let (resources, processes, interlude, checks) = Default::default();
         Rc::new(Self {
             world: world.into(),
-            locks,
+            resources,
+            processes,
             daemons,
             flaws,
             runs_upkeep: true.into(),
@@ -167,8 +181,7 @@ impl Simulation {
 
     /// As the loop of `zabfs serve`, whose servers start and stop at once.
     fn supervise(self: &Rc<Self>, system: usize, now: Duration) {
-        let is_paused =
-            self.locks.borrow().iter().any(|(own, path)| *own == system && path.ends_with("pause"));
+        let is_paused = self.resources.is_held(system, &Resource::machine_lock(PAUSE));
         let supervision = {
             let daemon = &mut self.daemons.borrow_mut()[system];
             if !self.world.borrow().systems[system].is_served
@@ -196,6 +209,7 @@ impl Simulation {
         for duty in duties {
             let runs = self.world.borrow().systems[system].servers.iter().any(|server| server.duty == duty);
             if !runs && block_on(supervision.admit(&duty)).is_ok() {
+                self.check_server_start(system, &duty);
                 self.world.borrow_mut().start(system, duty);
             }
         }

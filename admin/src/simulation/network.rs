@@ -2,6 +2,7 @@
 
 use super::ensemble::Ensemble;
 use super::process::{Effect, Fault, Process};
+use super::resources::Resource;
 use crate::env::{
     Admission, Clock as _, Cluster, Credentials, Host as _, Link, Output, Pending, Reach, Request,
 };
@@ -122,6 +123,9 @@ impl Cluster for Process {
         _: &'a [SocketAddr],
     ) -> Pending<'a, bool> {
         Box::pin(async move {
+            // Otherwise the server runs already.
+            let port = self.probe_port(listen).ok().map(|()| self.take(Resource::Port(listen)));
+            self.leaked.borrow_mut().extend(port.filter(|_| self.simulation().flaws.keeps_tested_port));
             Ok(!self.simulation().world.borrow().systems[self.system].closed_ports.contains(&listen.port()))
         })
     }

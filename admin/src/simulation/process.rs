@@ -1,6 +1,7 @@
 //! One simulated process: its operating system, its clock, and the faults that end it.
 
 use super::Simulation;
+use super::resources::{Held, Resource};
 use super::world::{CAPACITY, MOUNTPOINTS, STATE_FILES, SUPERBLOCK, System};
 use crate::env::{Clock, Env, Host, Lock, Metadata, Space, Stat};
 use crate::error::Result;
@@ -20,7 +21,6 @@ use protocol::identity::{Authority, ClusterId};
 use protocol::meta::BackupHead;
 use protocol::transport::HostPort;
 use std::cell::{Ref, RefCell, RefMut};
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -70,7 +70,10 @@ pub(super) struct Trace {
 
 pub(super) struct ProcessState {
     pub(super) system: usize,
+    number: u64,
     simulation: Weak<Simulation>,
+    /// What it holds until it ends.
+    pub(super) leaked: RefCell<Vec<Held>>,
     /// The number of the effect after which a fault comes.
     fault: Option<(usize, Fault)>,
     pub(super) trace: RefCell<Trace>,
@@ -87,21 +90,13 @@ impl std::ops::Deref for Process {
     }
 }
 
-pub(super) type Locks = Rc<RefCell<BTreeSet<(usize, PathBuf)>>>;
-
-struct HeldLock(Locks, (usize, PathBuf));
-
-impl Drop for HeldLock {
-    fn drop(&mut self) {
-        self.0.borrow_mut().remove(&self.1);
-    }
-}
-
 impl Process {
     pub(super) fn new(simulation: &Rc<Simulation>, system: usize, fault: Option<(usize, Fault)>) -> Self {
         Self(Rc::new(ProcessState {
             system,
+            number: simulation.processes.replace(simulation.processes.get() + 1),
             simulation: Rc::downgrade(simulation),
+            leaked: RefCell::default(),
             fault,
             trace: RefCell::default(),
         }))
@@ -123,6 +118,10 @@ impl Process {
 
     pub(super) fn simulation(&self) -> Rc<Simulation> {
         self.simulation.upgrade().expect("a process ends with its world")
+    }
+
+    pub(super) fn take(&self, resource: Resource) -> Held {
+        self.simulation().resources.take(self.system, self.number, resource)
     }
 
     fn view<T>(&self, look: impl FnOnce(&System) -> T) -> T {
@@ -267,14 +266,12 @@ impl Host for Process {
             assert!(!waits, "no process pauses while it holds {}", path.display());
             return Err(ErrorKind::WouldBlock.into());
         }
-        let (simulation, key) = (self.simulation(), (self.system, path.to_owned()));
-        simulation.locks.borrow_mut().insert(key.clone());
-        Ok(Lock(Box::new(HeldLock(simulation.locks.clone(), key))))
+        Ok(Lock(Box::new(self.take(Resource::Lock(path.to_owned())))))
     }
 
     fn is_locked(&self, path: &Path) -> bool {
         let simulation = self.simulation();
-        let is_held = simulation.locks.borrow().contains(&(self.system, path.to_owned()));
+        let is_held = simulation.resources.is_held(self.system, &Resource::Lock(path.to_owned()));
         is_held || simulation.world.borrow().is_locked_by_server(self.system, path)
     }
 
@@ -293,6 +290,9 @@ impl Host for Process {
     }
 
     fn systemctl(&self, arguments: &[&str]) -> Result {
+        if ["enable", "start", "restart"].contains(&arguments[0]) {
+            self.simulation().check_service_start(self.number);
+        }
         match arguments[0] {
             "enable" | "start" => self.change(|system, _| system.is_served = true),
             "restart" | "stop" | "disable" => {
@@ -324,7 +324,8 @@ impl Host for Process {
     }
 
     fn probe_port(&self, address: SocketAddr) -> io::Result<()> {
-        match self.view(|system| system.servers.iter().any(|server| server.duty.listen == address)) {
+        let is_served = self.view(|system| system.servers.iter().any(|server| server.duty.listen == address));
+        match is_served || self.simulation().resources.is_held(self.system, &Resource::Port(address)) {
             _ if !self.is_own_address(address.ip()) => Err(ErrorKind::AddrNotAvailable.into()),
             true => Err(ErrorKind::AddrInUse.into()),
             false => Ok(()),
@@ -356,6 +357,7 @@ impl Operator for Process {
     }
 
     fn serve(&self, _: &Path) {
+        self.simulation().check_service_start(self.number);
         self.change(|system, _| (system.is_served, system.is_foreground) = (true, true));
         self.note(Effect::Service, "serve");
     }

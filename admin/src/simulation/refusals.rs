@@ -18,8 +18,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const LEAVE: Command = Command::Leave { force: false };
-const GARBLED: Flaws =
-    Flaws { garbles_messages: true, discards_journal: false, discards_syncs: false, hides_originals: false };
+const GARBLED: Flaws = Flaws {
+    garbles_messages: true,
+    discards_journal: false,
+    discards_syncs: false,
+    hides_originals: false,
+    keeps_tested_port: false,
+};
 
 impl Simulation {
     /// The command fails with this cause in a copy of the world, and in the same way whatever the servers' wording is.

@@ -121,23 +121,30 @@ fn a_replaced_authority_never_returns() {
 }
 
 /// Returns how often each invariant was at stake.
-fn run_seeds(rotations: Rotations, seeds: u64) -> [u64; 6] {
+fn run_seeds(rotations: Rotations, seeds: u64) -> [u64; 7] {
     let (first, base) = (number("FIRST", 0), Simulation::cluster(4));
     let tokens = Vec::from_iter((0..6).map(|_| base.token(0, None)));
     base.back_up(0);
     base.clone_machine(CLONE - 1, CLONE, false);
-    let mut counts = [0; 6];
+    let mut counts = [0; 7];
     for seed in first..first + seeds {
         let simulation = base.fork(Flaws::default());
         let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             run(&simulation, &tokens, seed, rotations)
         }));
         assert!(ran.is_ok(), "seed {seed} fails");
-        let super::invariants::Checks { deletions, quorums, clones, refusals, successes, authorities } =
-            simulation.checks.take();
+        let super::invariants::Checks {
+            deletions,
+            quorums,
+            clones,
+            refusals,
+            successes,
+            starts,
+            authorities,
+        } = simulation.checks.take();
         counts
             .iter_mut()
-            .zip([deletions, quorums, clones, refusals, successes, authorities])
+            .zip([deletions, quorums, clones, refusals, successes, starts, authorities])
             .for_each(|(sum, count)| *sum += count);
     }
     counts
