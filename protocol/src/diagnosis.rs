@@ -13,7 +13,7 @@ pub enum Code {
     Outdated,
     /// Some stripes cannot be read.
     Unreadable,
-    /// A data server refuses writes that need space.
+    /// A data server, or the metadata leader, refuses writes that need space.
     Full,
     /// Placement groups wait for a store that is gone.
     StoreMissing,

@@ -794,7 +794,7 @@ pub struct DataServerRegistration {
 pub struct DataServerReport {
     /// Bytes it can hold.
     pub capacity: u64,
-    /// Bytes in use.
+    /// Bytes in use; see [`is_full`](Self::is_full).
     pub used: u64,
     /// Corrupt blocks found since the start.
     pub corrupt_blocks: u64,
@@ -812,6 +812,19 @@ pub struct DataServerReport {
     pub outdated: u64,
     /// What its file system has room for.
     pub disk: Option<DiskRoom>,
+}
+
+impl DataServerReport {
+    /// Whether the server refuses writes that need space. It says so by reporting at least its limit as used, also if its file
+    /// system is exhausted before, or a write does not fit into the rest.
+    pub fn is_full(&self, ratios: FullRatios) -> bool {
+        self.capacity > 0 && self.used >= ratios.full_at(self.capacity)
+    }
+
+    /// Makes [`is_full`](Self::is_full) true.
+    pub fn mark_full(&mut self, ratios: FullRatios) {
+        self.used = self.used.max(ratios.full_at(self.capacity));
+    }
 }
 
 /// What a data server's file system has room for, whatever its capacity is said to be.

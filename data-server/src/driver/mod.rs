@@ -230,19 +230,22 @@ impl Driver {
         let outside =
             self.groups.borrow().iter().filter_map(|(pg, r)| Some((*pg, r.holding_outside()?))).collect();
         let (spare, growth) = self.store.room_on_disk();
-        DataServerReport {
+        let mut report = DataServerReport {
             disk: Some(DiskRoom { file_system: self.file_system.get(), spare, growth }),
             outdated: self.outdated.get(),
             capacity: space.capacity,
-            // One that cannot grow, since others use the disk, has nothing left to offer.
-            used: if self.store.is_full() { space.used.max(space.full_at) } else { space.used },
+            used: space.used,
             corrupt_blocks: self.corrupt_blocks.get(),
             groups,
             outside,
             copied_objects: self.copied.get().0,
             copied_bytes: self.copied.get().1,
             refused: self.admission.refused() + self.peers.refused(),
+        };
+        if self.store.has_run_out() {
+            report.mark_full(self.ratios.get());
         }
+        report
     }
 
     /// The session with the metadata cluster is alive until then.

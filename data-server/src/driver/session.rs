@@ -318,7 +318,7 @@ impl Session {
         Ok(())
     }
 
-    /// A heartbeat with a report every second, and renewals of the primary lease in between.
+    /// A heartbeat with a report every second and when the store becomes full, and renewals of the primary lease in between.
     async fn send_heartbeats(&self, driver: &Rc<Driver>, rpc: &Rpc, confirmed: &Notify) -> Result<(), Ended> {
         let has_renewals = rpc.connection().version() >= version::PRIMARY_LEASES;
         let calls = has_renewals.then(|| RpcClient::new(rpc.connection(), channel_kind::CALLS));
@@ -326,15 +326,17 @@ impl Session {
         let interval_ms = report_ms.min(RENEW_INTERVAL_MS);
         let mut interval = tokio::time::interval(Duration::from_millis(interval_ms));
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut reported = Tick(0);
+        let (mut reported, mut was_full) = (Tick(0), false);
         let newer = |since| calls.as_ref().filter(|_| rpc.connection().version() >= since);
         if let Some(calls) = newer(version::MAP_CHANGES) {
             call(calls, &call::Request::PreferMapChanges.into()).await??;
         }
         loop {
             interval.tick().await;
+            let is_full = driver.store.has_run_out();
+            let is_news = std::mem::replace(&mut was_full, is_full) != is_full;
             match &calls {
-                Some(calls) if now().since(reported) + interval_ms / 2 < report_ms => {
+                Some(calls) if !is_news && now().since(reported) + interval_ms / 2 < report_ms => {
                     self.renew(driver, rpc, calls).await?
                 }
                 _ => {

@@ -22,6 +22,7 @@ use super::{
     layer::Layer,
     prep::{Limits, Prepared, prepare},
     record,
+    shortage::Shortage,
     stage::Below,
     types::{BLOCK_BYTES, LostBlock, Pending, Progress, Space, StoreError, Submitted, Ticket, Transaction},
 };
@@ -65,6 +66,7 @@ pub(super) struct State {
     capacity_blocks: u64,
     /// As the configuration said, until somebody said otherwise.
     full_ratio: f64,
+    shortage: Shortage,
     pub(super) checkpoint_wanted: bool,
     /// A transaction was told `Busy` for lack of free blocks.
     space_blocked: bool,
@@ -203,6 +205,7 @@ impl Core {
             sync_wanted: seq,
             capacity_blocks: start.capacity_blocks,
             full_ratio: config.full_ratio,
+            shortage: Shortage::default(),
             checkpoint_wanted: false,
             space_blocked: false,
             watchers: 0,
@@ -254,6 +257,10 @@ impl Core {
     }
 
     pub(super) fn follow_file_system(&self) {
+        if self.extents.is_growth_refused() {
+            // Its outcome shows in the growth.
+            _ = self.extents.extend(&mut self.state().alloc);
+        }
         let (None, Ok(bytes)) = (self.config.capacity_bytes, self.extents.possible_bytes()) else { return };
         let (blocks, mut state) = (bytes / BLOCK_BYTES as u64, self.state());
         if blocks > state.capacity_blocks + state.capacity_blocks / 10 {
@@ -281,8 +288,31 @@ impl Core {
         let left = space.preallocated.saturating_sub(space.used + space.releasing);
         let is_stuck = || !self.extents.could_grow_at(left);
         // Without any file nothing is kept, and nothing fits.
-        let is_short = left < kept_bytes(&space).max(1);
-        space.used >= space.full_at || !self.index.has_space() || (is_short && is_stuck())
+        let is_short = left <= kept_bytes(&space);
+        let is_full = space.used >= space.full_at || !self.index.has_space() || (is_short && is_stuck());
+        if is_full {
+            self.state().shortage.begin(BLOCK_BYTES as u64);
+        }
+        is_full
+    }
+
+    pub(super) fn room_on_disk(&self) -> (u64, u64) {
+        let space = self.space();
+        (
+            space.preallocated.saturating_sub(space.used + kept_bytes(&space)),
+            self.extents.growth().unwrap_or_default(),
+        )
+    }
+
+    pub(super) fn has_run_out(&self) -> bool {
+        if self.is_full() {
+            return true;
+        } else if !self.state().shortage.has_begun() {
+            return false;
+        }
+        let (space, (spare, growth)) = (self.space(), self.room_on_disk());
+        let free = space.full_at.saturating_sub(space.used).min(spare + growth);
+        self.state().shortage.lasts(space.used, free)
     }
 
     /// Orders a transaction and makes it visible. With `write_now`, one that fits the journal is also written to it by
@@ -329,6 +359,9 @@ impl Core {
         let below = Below { active, frozen: frozen.as_deref(), base };
         let contents = Contents { active, frozen: frozen.as_deref(), in_flight, extents: &self.extents };
         let prepared = prepare(transaction, lost, below, contents, alloc, &self.extents, limits);
+        if let Err(StoreError::Full { needed, .. }) = &prepared {
+            state.shortage.begin(*needed);
+        }
         match prepared {
             Err(StoreError::Busy) => Err(self.busy(state, true)),
             Err(StoreError::Failed(why)) => Err(self.fail_locked(state, why)),

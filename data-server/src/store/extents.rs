@@ -6,7 +6,7 @@ use std::{
     io,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, RwLock,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -59,6 +59,8 @@ pub(super) struct ExtentFiles {
     /// Reads that the disk refused since the last one that it did not.
     refused_reads: AtomicU32,
     could_grow_at: Mutex<Option<u64>>,
+    /// The file system has refused the last allocation although it shows free space, as under a quota.
+    pub(super) is_growth_refused: AtomicBool,
 }
 
 /// A range of bytes of the whole space.
@@ -110,6 +112,7 @@ impl ExtentFiles {
             cached: Mutex::default(),
             refused_reads: AtomicU32::new(0),
             could_grow_at: Mutex::default(),
+            is_growth_refused: AtomicBool::new(false),
         };
         let failed = |error: io::Error| StoreError::io("open the extent files", &error);
         while let Some(file) = this.disk.open(&file_name(this.count()), false).map_err(failed)? {
@@ -184,6 +187,15 @@ impl ExtentFiles {
 
     /// Bytes of the absent granules that could come back, and of all the files that could be made then.
     pub(super) fn growth(&self) -> io::Result<u64> {
+        if self.is_growth_refused() { Ok(0) } else { self.growth_by_free_space() }
+    }
+
+    pub(super) fn is_growth_refused(&self) -> bool {
+        self.is_growth_refused.load(Ordering::Relaxed)
+    }
+
+    /// The [growth](Self::growth) that the file system's free space promises.
+    pub(super) fn growth_by_free_space(&self) -> io::Result<u64> {
         *locked(&self.could_grow_at) = None;
         let free = self.disk.free_bytes()?;
         let first_file = self

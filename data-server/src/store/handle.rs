@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use super::{
     cold::ColdBlocks,
     config::StoreConfig,
-    core::{Core, kept_bytes},
+    core::Core,
     disk::{Disk, OsDisk},
     extents::locked,
     index,
@@ -361,18 +361,20 @@ impl Store {
         self.core.is_full()
     }
 
-    /// Raises a capacity that is not configured, if the file system now offers over a tenth more.
+    /// Whether the store is to be reported as full: it has refused a write for space, or would, and little was freed since.
+    pub fn has_run_out(&self) -> bool {
+        self.core.has_run_out()
+    }
+
+    /// Raises a capacity that is not configured, if the file system now offers over a tenth more, and repeats an allocation that it
+    /// has refused.
     pub(crate) fn follow_file_system(&self) {
         self.core.follow_file_system();
     }
 
     /// Bytes that are free in its files for ordinary transactions, and bytes by which its file system lets these grow.
     pub fn room_on_disk(&self) -> (u64, u64) {
-        let space = self.core.space();
-        (
-            space.preallocated.saturating_sub(space.used + kept_bytes(&space)),
-            self.core.extents.growth().unwrap_or_default(),
-        )
+        self.core.room_on_disk()
     }
 
     /// Space used and free.

@@ -41,6 +41,7 @@ mod prep;
 mod read;
 mod record;
 mod recover;
+mod shortage;
 mod sim_disk;
 mod spare;
 mod stage;

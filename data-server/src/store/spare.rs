@@ -5,6 +5,7 @@
 //! free granules of a file with holes are made so.
 
 use std::io;
+use std::sync::atomic::Ordering;
 
 use super::alloc::Allocator;
 use super::core::Core;
@@ -20,10 +21,16 @@ impl ExtentFiles {
     /// Gives the allocator more blocks: an absent granule, or else a new file.
     pub(super) fn extend(&self, alloc: &mut Allocator) -> io::Result<()> {
         // Not left to the allocation: one that fails takes all free space for a moment.
-        if self.growth()? == 0 {
+        if self.growth_by_free_space()? == 0 {
             let why = "what is free is left to the index and to others, or no more files may be open";
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }
+        let extended = self.allocate_more(alloc);
+        self.is_growth_refused.store(extended.is_err(), Ordering::Relaxed);
+        extended
+    }
+
+    fn allocate_more(&self, alloc: &mut Allocator) -> io::Result<()> {
         let mut absent = locked(&self.absent);
         let Some(start) = absent.first().copied() else {
             return self.make_file().map(|()| alloc.add_file());

@@ -7,6 +7,9 @@
 /// Bytes of rows that may still be made when the reserve is reached. Replies come and go within them.
 const ALLOWANCE: i64 = 1 << 20;
 
+/// The most by which a write of a small file makes the state grow: its contents, and its other rows.
+const WRITE_BYTES_MAX: i64 = 128 << 10;
+
 /// What that means for people.
 pub(crate) const REFUSED: &str = "whatever needs space in the tree is refused with ENOSPC; free space on it, or remove files and empty the trash";
 
@@ -29,6 +32,11 @@ impl Room {
 
     pub(crate) fn is_short(&self) -> bool {
         self.left.is_some()
+    }
+
+    /// Whether ordinary writes are refused.
+    pub(crate) fn is_full(&self) -> bool {
+        self.left.is_some_and(|left| left < WRITE_BYTES_MAX)
     }
 
     /// Bytes of rows by which the state may grow; `None` while the disk has room.
@@ -55,7 +63,9 @@ mod tests {
         assert!(room.growth_max().is_none() && !room.note_disk(true));
         assert!(room.note_disk(false) && !room.note_disk(false));
         assert_eq!(room.growth_max(), Some(ALLOWANCE));
+        assert!(!room.is_full());
         room.note_growth(ALLOWANCE + 500);
+        assert!(room.is_full());
         assert_eq!(room.growth_max(), Some(32), "what hardly grows is never refused");
         room.note_growth(-700);
         assert_eq!(room.growth_max(), Some(200));

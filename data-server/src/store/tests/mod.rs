@@ -12,6 +12,7 @@ mod crash;
 mod damage;
 mod decoders;
 mod direct;
+mod full;
 mod model;
 mod spare;
 mod threads;

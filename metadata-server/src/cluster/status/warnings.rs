@@ -33,6 +33,7 @@ pub(super) fn vote_warnings(cx: &Context<'_>) -> Vec<String> {
         }).collect()
 }
 
+/// Only a server that refuses writes is called full.
 pub(super) fn space_warnings(cx: &Context<'_>, ratios: FullRatios, codes: &mut Codes) -> Vec<String> {
     let map = cx.replica.machine.map();
     let warning = |(id, report): (&DataServerId, &DataServerReport)| {
@@ -41,21 +42,27 @@ pub(super) fn space_warnings(cx: &Context<'_>, ratios: FullRatios, codes: &mut C
         if !is_up || report.capacity == 0 {
             return None;
         }
+        if report.is_full(ratios) {
+            let is_exhausted = report.disk.is_some_and(|disk| disk.growth == 0);
+            let cause = if is_exhausted {
+                "its file system has no room".to_owned()
+            } else {
+                format!("{percent:.1} %")
+            };
+            let warning = format!(
+                "data server {id} is full ({cause}): writes that need space on it are refused with ENOSPC; delete \
+                 files, add data servers or take it out"
+            );
+            return Some(codes.note(Code::Full, warning));
+        }
         if report.used < ratios.nearfull_at(report.capacity) {
             let (used, room) = map::shared_room(&cx.servers.reports, map, report.disk?);
             return (used > 0 && used >= ratios.nearfull_at(room)).then(|| {
                 let percent = used as f64 * 100.0 / room as f64;
-                let (state, code) = if used >= ratios.full_at(room) { ("full", Some(Code::Full)) } else { ("nearly full", None) };
-                codes.note(code, format!("data server {id} is {state} ({percent:.1} % of what its file system has room for); delete files or add data servers"))
+                format!("data server {id} is nearly full ({percent:.1} % of what its file system has room for); delete files or add data servers")
             });
         }
-        Some(if report.used >= ratios.full_at(report.capacity) {
-            let warning = format!(
-                "data server {id} is full ({percent:.1} %): writes that need space on it are refused with ENOSPC; delete \
-                 files, add data servers or take it out"
-            );
-            codes.note(Code::Full, warning)
-        } else if report.used >= ratios.backfill_until(report.capacity) {
+        Some(if report.used >= ratios.backfill_until(report.capacity) {
             format!(
                 "data server {id} is nearly full ({percent:.1} %), and recovery may have to wait for room there; delete files or add \
                  data servers"
@@ -64,11 +71,14 @@ pub(super) fn space_warnings(cx: &Context<'_>, ratios: FullRatios, codes: &mut C
             format!("data server {id} is nearly full ({percent:.1} %); delete files or add data servers")
         })
     };
-    let own =
-        cx.replica.room.is_short().then(|| {
-            format!("the disk of metadata server {} is nearly full: {}", cx.replica.config.id, REFUSED)
-        });
-    cx.servers.reports.iter().filter_map(warning).chain(own).collect()
+    let mut warnings = Vec::from_iter(cx.servers.reports.iter().filter_map(warning));
+    if cx.replica.room.is_short() {
+        let (state, code) =
+            if cx.replica.room.is_full() { ("full", Some(Code::Full)) } else { ("nearly full", None) };
+        let id = cx.replica.config.id;
+        warnings.push(codes.note(code, format!("the disk of metadata server {id} is {state}: {REFUSED}")));
+    }
+    warnings
 }
 
 pub(super) fn placement_warnings(cx: &Context<'_>, crush: &CrushMap) -> Vec<String> {

@@ -6,6 +6,7 @@ mod cold;
 mod failover;
 mod illness;
 mod snapshots;
+mod space;
 mod sweeps;
 mod upgrade;
 

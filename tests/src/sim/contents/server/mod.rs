@@ -267,7 +267,7 @@ impl ChunkServer {
             let Space { capacity, used, .. } = groups.store.space();
             MetaRequest::DataHeartbeat(DataServerReport {
                 capacity,
-                used: if groups.store.is_full() { capacity } else { used },
+                used: if groups.store.has_run_out() { capacity } else { used },
                 groups: reports.collect(),
                 ..Default::default()
             })
