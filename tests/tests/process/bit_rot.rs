@@ -5,10 +5,12 @@ use std::fs::{self, OpenOptions};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use cluster_tests::harness::{Cluster, Server, Signal, Status, Target, wait_until};
+use cluster_tests::programs::{self, Running};
 use cluster_tests::workload::bytes;
 
 use crate::Row;
@@ -105,23 +107,28 @@ fn replace_two_of_three(cluster: &Cluster) -> anyhow::Result<()> {
     [4, 5].into_iter().try_for_each(|id| cluster.start(Server::data(id)))
 }
 
-type Writer = std::thread::JoinHandle<std::io::Result<()>>;
-
 /// Overwrites the first `length` bytes of every file, and corrupts the writes that reach the last server.
-fn rot_unacknowledged(cluster: &Cluster, mnt: &Path, length: usize) -> anyhow::Result<Vec<Writer>> {
-    let mut files = Vec::new();
+///
+/// Each writer is a process: a child of the test would inherit the test's descriptors, and wait for their writes when it closes them.
+fn rot_unacknowledged(
+    scene: &Scene,
+    cluster: &Cluster,
+    mnt: &Path,
+    length: usize,
+) -> anyhow::Result<Vec<Running>> {
+    let payloads = scene.scratch("payloads")?;
     for number in 0..FILES {
+        fs::write(path(&payloads, number), &bytes(number, FILE_BYTES)[..length])?;
         fs::write(path(mnt, number), vec![1; FILE_BYTES])?;
-        files.push(OpenOptions::new().write(true).open(path(mnt, number))?);
     }
-    files.iter().try_for_each(fs::File::sync_all)?;
+    (0..FILES).try_for_each(|number| fs::File::open(path(mnt, number))?.sync_all())?;
     stop_two_of_three(cluster)?;
-    let overwrite = |(number, file): (u64, fs::File)| {
-        std::thread::spawn(move || {
-            file.write_all_at(&bytes(number, FILE_BYTES)[..length], 0).and_then(|()| file.sync_all())
-        })
+    let overwrite = |number| {
+        let (from, to) = (path(&payloads, number), path(mnt, number));
+        let operands = [format!("if={}", from.display()), format!("of={}", to.display())];
+        programs::spawn(Command::new("dd").args(operands).args(["bs=1M", "conv=notrunc,nocreat,fsync"]))
     };
-    let writers = (0..).zip(files).map(overwrite).collect();
+    let writers = (0..FILES).map(overwrite).collect::<anyhow::Result<_>>()?;
     wait_until("a write to reach the last server", LIMIT, || match flip_all(cluster, Server::data(1)) {
         Ok(1..) => Ok(()),
         other => Err(format!("flipped: {other:?}")),
@@ -129,8 +136,9 @@ fn rot_unacknowledged(cluster: &Cluster, mnt: &Path, length: usize) -> anyhow::R
     Ok(writers)
 }
 
-fn join(writers: Vec<Writer>) -> Vec<std::io::Result<()>> {
-    writers.into_iter().map(|writer| writer.join().expect("a writer does not panic")).collect()
+/// The result of each write. It fails if a writer hangs.
+fn join(writers: Vec<Running>) -> anyhow::Result<Vec<anyhow::Result<String>>> {
+    writers.into_iter().map(|writer| Ok(writer.wait(4 * LIMIT)?.success())).collect()
 }
 
 fn path(mnt: &Path, number: u64) -> PathBuf {
@@ -140,9 +148,9 @@ fn path(mnt: &Path, number: u64) -> PathBuf {
 /// The mount dies and the server restarts, so nobody has the payloads any more.
 fn unacknowledged(scene: &Scene) -> anyhow::Result<()> {
     let (cluster, mnt) = scene.mounted()?;
-    let (writers, last) = (rot_unacknowledged(&cluster, &mnt, FILE_BYTES)?, Server::data(1));
+    let (writers, last) = (rot_unacknowledged(scene, &cluster, &mnt, FILE_BYTES)?, Server::data(1));
     cluster.kill(&Target::Mount(mnt), Signal::KILL)?;
-    ensure!(join(writers).iter().all(Result::is_err), "a write succeeded on one server");
+    ensure!(join(writers)?.iter().all(Result::is_err), "a write succeeded on one server");
     stop(&cluster, last)?;
     let log = |id| fs::read_to_string(cluster.layout().log(&Server::data(id).name())).unwrap_or_default();
     let takeovers = || log(1).matches("serves under configuration").count();
@@ -166,9 +174,9 @@ fn unacknowledged(scene: &Scene) -> anyhow::Result<()> {
 fn lost_write(scene: &Scene) -> anyhow::Result<()> {
     const WHOLE: usize = 128 << 10;
     let (cluster, mnt) = scene.mounted()?;
-    let writers = rot_unacknowledged(&cluster, &mnt, WHOLE + 100)?;
+    let writers = rot_unacknowledged(scene, &cluster, &mnt, WHOLE + 100)?;
     replace_two_of_three(&cluster)?;
-    let results = join(writers);
+    let results = join(writers)?;
     let fresh = scene.mount(&cluster, "fresh")?;
     for (number, written) in (0..).zip(&results) {
         let read = fs::read(path(&fresh, number)).map(drop);
