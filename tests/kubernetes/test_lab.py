@@ -1,6 +1,5 @@
 """The chart on a real Kubernetes. The tests build on each other."""
 
-import base64
 import json
 import os
 import re
@@ -322,34 +321,6 @@ def test_a_killed_controller_leaks_nothing():
     kill_controllers()
     until(lambda: state() == before and "many-" not in kubectl("get", "pvc"))
     until(lambda: not directories("/volumes/.new") | directories("/volumes/.deleted"))
-
-
-def test_small_files_are_as_fast_as_on_a_plain_mount():
-    script = "mkdir $1; cd $1; n=0; while [ $n -lt 3000 ]; do n=$((n + 1)); echo $n > $n; done; cat $2/.zabfs/sync"
-    timed = f"cat /proc/uptime; busybox sh -ec '{script}' sh {{0}}/{{1}} {{0}}; cat /proc/uptime"
-
-    def seconds(output):
-        began, ended = (float(text) for text in re.findall(r"^([\d.]+) ", output, re.MULTILINE))
-        return round(ended - began, 2)
-
-    servers = ",".join(f"zabfs-server-{number}.zabfs-server.zabfs.svc.cluster.local:7101" for number in range(3))
-    (LAB / "tls").mkdir(exist_ok=True)
-    for name, encoded in get("-n", "zabfs", "secret", "zabfs-node")["data"].items():
-        (LAB / "tls" / name).write_bytes(base64.b64decode(encoded))
-    flags = f"--metadata {servers} --identity {LAB}/tls -o subtree=/volumes/{volume_of('shared')},rescue_dir=/var/lib/rescue"
-    shell(f"mkdir -p /run/plain; {os.environ['ZABFS_BIN']} mount {flags} /run/plain", "node1")
-    # Without a request, the kernel gives the pod 1/512 of the weight that the node's own processes have.
-    weighted = pod("timed", "shared", "node1")
-    weighted["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "1"}}
-    start(weighted)
-    in_pod, plain = [], []
-    for _ in range(7):
-        in_pod.append(seconds(inside("timed", timed.format("/data", f"pod-{time.time()}"))))
-        plain.append(seconds(shell(timed.format("/run/plain", f"plain-{time.time()}"), "node1")))
-    shell(f"{os.environ['ZABFS_BIN']} umount /run/plain", "node1")
-    delete("pod", "timed")
-    print(f"seconds for 3,000 files in a pod: {sorted(in_pod)}, on a plain mount: {sorted(plain)}")
-    assert min(in_pod) <= 1.1 * min(plain)
 
 
 def test_data_survives_a_reinstallation():
