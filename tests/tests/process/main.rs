@@ -5,6 +5,7 @@
 
 mod accidents;
 mod aging;
+mod alerts;
 mod allocation;
 mod appends;
 mod authority;
@@ -133,6 +134,7 @@ fn planned(plan: &Plan) -> Vec<Test> {
     };
     let long = shutdown::TESTS
         .iter()
+        .chain(alerts::LONG_TESTS)
         .chain(gateways::LONG_TESTS)
         .chain(cold::LONG_TESTS)
         .chain(released::LONG_TESTS)
@@ -186,6 +188,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         upgrade::release_tests(),
         growth::TESTS,
         monitoring::TESTS,
+        alerts::TESTS,
         pools::TESTS,
         balance::TESTS,
         recovery::TESTS,
