@@ -3,6 +3,8 @@
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 target=${CARGO_TARGET_DIR:-$root/target}
 release=$target/release
+# The oldest glibc on which the packages run.
+oldest_glibc=2.28
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "$(basename "$0"): $*"; exit 1; }
@@ -39,3 +41,12 @@ build_tools() {
 
 # The same with the profile of packages and benchmarks.
 build_release() { build_tools release; }
+
+# build_portable MACHINE PACKAGE: builds a package's binary for the oldest glibc, and prints its path.
+build_portable() {
+    local triple=$1-unknown-linux-gnu
+    "$root/scripts/install-tools" package || exit 1
+    (cd "$root" && PATH=$target/tools/zig/bin:$PATH cargo zigbuild --release --locked -p "$2" --target "$triple.$oldest_glibc") >&2 \
+        || die "the build failed"
+    echo "$target/$triple/release/$2"
+}

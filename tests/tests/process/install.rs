@@ -15,6 +15,7 @@ use crate::scene::Scene;
 pub(crate) const TESTS: &[Row] = &[
     ("install::the_helper_of_mount_mounts", (60, 60), mount_helper),
     ("install::the_packages_work_for_root_and_an_ordinary_user", (120, 120), packages),
+    ("install::the_readme_sets_up_four_machines_under_systemd", (300, 300), readme),
 ];
 
 /// Called as mount(8) does it for a line of fstab.
@@ -44,14 +45,38 @@ fn mount_helper(scene: &Scene) -> anyhow::Result<()> {
     fs::remove_file(format!("/var/log/zabfs-mount-{name}.log")).context("remove the mount's log")
 }
 
+/// The Debian system that `scripts/install-tools systemd` downloads.
+pub(crate) const SYSTEM: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/bookworm");
+
+/// Puts the three packages into the test's directory: those that `ZABFS_TEST_PACKAGES` names, or uncompressed ones of the binary
+/// under test.
+pub(crate) fn provide_packages(scene: &Scene) -> anyhow::Result<()> {
+    let script = match std::env::var("ZABFS_TEST_PACKAGES") {
+        Ok(_) => r#"cp "$ZABFS_TEST_PACKAGES"/zabfs* ."#.to_owned(),
+        Err(_) => format!(
+            "ZABFS_BIN='{}' DPKG_DEB_COMPRESSOR_TYPE=none ZABFS_RPM_PAYLOAD=w0.gzdio GZIP=-1 '{}/scripts/package' .",
+            std::path::absolute(programs::zabfs_binary()?)?.display(),
+            programs::workspace().display()
+        ),
+    };
+    scene.bash(60, &script).map(drop)
+}
+
 fn packages(scene: &Scene) -> anyhow::Result<()> {
     let _cluster = scene.cluster_with(&Options { metadata: 1, data: 1, ..Options::default() })?;
-    let (binary, workspace) = (std::path::absolute(programs::zabfs_binary()?)?, programs::workspace());
-    let script = format!(
-        "ZABFS_BIN='{}' DPKG_DEB_COMPRESSOR_TYPE=none ZABFS_RPM_PAYLOAD=w0.gzdio GZIP=-1 '{workspace}/scripts/package' .
-        unshare --mount --pid --fork --kill-child --mount-proc '{workspace}/tests/scenarios/packages.sh'",
-        binary.display(),
-        workspace = workspace.display()
-    );
-    scene.bash(100, &script).map(drop)
+    provide_packages(scene)?;
+    let script = programs::workspace().join("tests/scenarios/packages.sh");
+    scene
+        .bash(60, &format!("unshare --mount --pid --fork --kill-child --mount-proc '{}'", script.display()))
+        .map(drop)
+}
+
+/// In CI only the last server has two disks.
+fn readme(scene: &Scene) -> anyhow::Result<()> {
+    provide_packages(scene)?;
+    let script = programs::workspace().join("tests/scenarios/install.sh");
+    let with_two_disks = scene.sizes("node3", "node1 node2 node3", "node1 node2 node3");
+    let command = format!("unshare -m -n '{}' \"$PWD\"/*.deb '{SYSTEM}' {with_two_disks}", script.display());
+    print!("{}", scene.bash(240, &command)?);
+    Ok(())
 }

@@ -33,7 +33,8 @@ pub(crate) const LONG_TESTS: &[Row] = &[
 const LAB_LIMIT: Duration = Duration::from_secs(3600);
 
 fn driver() -> PathBuf {
-    programs::target_directory().join("debug/zabfs-csi")
+    let built = programs::target_directory().join("debug/zabfs-csi");
+    std::env::var_os("ZABFS_TEST_CSI_BIN").map_or(built, PathBuf::from)
 }
 
 fn zabfs(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<String> {

@@ -1,8 +1,9 @@
-//! Shutdowns and operations under a real systemd. The first run downloads a Debian system, so only `--long` and `--full` have these tests.
+//! Shutdowns and operations under a real systemd. Only `--long` and `--full` have these tests.
 
 use cluster_tests::programs::{workspace, zabfs_binary};
 
 use crate::Row;
+use crate::install::{SYSTEM, provide_packages};
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
@@ -12,36 +13,32 @@ pub(crate) const TESTS: &[Row] = &[
 ];
 
 fn second_day(scene: &Scene) -> anyhow::Result<()> {
-    let script = format!(
-        "ZABFS_BIN='{}' DPKG_DEB_COMPRESSOR_TYPE=none '{root}/scripts/package' .
-        unshare -m -n '{root}/tests/scenarios/second_day.sh' \"$PWD\"/*.deb '{}/bookworm'",
-        std::path::absolute(zabfs_binary()?)?.display(),
-        env!("CARGO_TARGET_TMPDIR"),
-        root = workspace().display()
+    provide_packages(scene)?;
+    let script = workspace().join("tests/scenarios/second_day.sh");
+    print!(
+        "{}",
+        scene.bash(1100, &format!("unshare -m -n '{}' \"$PWD\"/*.deb '{SYSTEM}'", script.display()))?
     );
-    print!("{}", scene.bash(1150, &script)?);
     Ok(())
 }
 
 fn poweroffs(scene: &Scene) -> anyhow::Result<()> {
     let (script, binary) = (workspace().join("tests/scenarios/shutdown.sh"), zabfs_binary()?);
-    let system = concat!(env!("CARGO_TARGET_TMPDIR"), "/bookworm");
     print!(
         "{}",
         scene
-            .bash(850, &format!("unshare -m '{}' '{}' '{system}' 10", script.display(), binary.display()))?
+            .bash(850, &format!("unshare -m '{}' '{}' '{SYSTEM}' 10", script.display(), binary.display()))?
     );
     Ok(())
 }
 
 fn all_at_once(scene: &Scene) -> anyhow::Result<()> {
     let (script, binary) = (workspace().join("tests/scenarios/poweroff.sh"), zabfs_binary()?);
-    let system = concat!(env!("CARGO_TARGET_TMPDIR"), "/bookworm");
     print!(
         "{}",
         scene.bash(
             1150,
-            &format!("unshare -m -n '{}' '{}' '{system}' 10", script.display(), binary.display())
+            &format!("unshare -m -n '{}' '{}' '{SYSTEM}' 10", script.display(), binary.display())
         )?
     );
     Ok(())
