@@ -279,7 +279,7 @@ def test_figures_are_unknown_until_all_have_reported_to_a_new_leader(page):
     eventually(total, lambda size: size >= expected)
     eventually(lambda: sizes(page, "figures", "Stored"), lambda shown: shown == pytest.approx([total()], abs=60_000))
     before = eventually(lambda: stored(page.text("figures")), lambda text: text != "unknown")
-    leader, primary = status()["leader"], point_at_first_group(page)
+    leader, primary = eventually(lambda: status()["leader"], bool), point_at_first_group(page)
     with page.recording("verdict", "figures", "recovery", "sessions", "tree") as frames:
         with frozen("data", primary):
             cluster("kill", "metadata", str(leader))
@@ -310,7 +310,7 @@ class TestWithoutAQuorum:
 
     @pytest.fixture(scope="class", autouse=True)
     def since_the_thaw(self, page, dashboard):
-        leader = status()["leader"]
+        leader = eventually(lambda: status()["leader"], bool)
         dead = [str(leader), str(leader % 3 + 1)]
         point_at_first_group(page)
         shows(page, "verdict", "Healthy")

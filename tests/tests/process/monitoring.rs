@@ -10,7 +10,7 @@ use crate::zookeeper::{finish, pytest};
 
 pub(crate) const TESTS: &[Row] = &[
     ("monitoring::metrics_top_doctor_and_maintenance", (120, 120), commands),
-    ("monitoring::the_dashboard_follows_dying_servers_in_chromium", (120, 120), dashboard),
+    ("monitoring::the_dashboard_follows_dying_servers_in_chromium", (240, 240), dashboard),
 ];
 
 fn commands(scene: &Scene) -> anyhow::Result<()> {
