@@ -10,20 +10,23 @@ use protocol::{DataServerId, PgId, PoolId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The active primary of each group and the group's share of its pool, with the uptime at which that was first seen.
+/// A group's active primary, and its `pg_num`, which changes when the group is split.
+type Assignment = (DataServerId, u32);
+
+/// The assignment of each group, with the uptime at which it was first seen.
 #[derive(Default)]
-pub(super) struct Primaries(Option<BTreeMap<PgId, ((DataServerId, u32), Duration)>>);
+pub(super) struct Primaries(Option<BTreeMap<PgId, (Assignment, Duration)>>);
 
 impl Primaries {
     /// Notes the changes in `map`. The primaries of the first map count as having always been there.
     pub(super) fn update(&mut self, map: &ClusterMap, now: Duration) {
         let before = self.0.take();
         let active = map.pgs.iter().filter(|(_, config)| config.activated).filter_map(|(pg, config)| {
-            let role = (config.primary?, config.pg_num);
+            let assignment = (config.primary?, config.pg_num);
             let since = before.as_ref().map_or(Duration::ZERO, |before| {
-                before.get(pg).filter(|(old, _)| *old == role).map_or(now, |(_, since)| *since)
+                before.get(pg).filter(|(old, _)| *old == assignment).map_or(now, |(_, since)| *since)
             });
-            Some((*pg, (role, since)))
+            Some((*pg, (assignment, since)))
         });
         self.0 = Some(active.collect());
     }
