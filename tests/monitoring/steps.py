@@ -28,6 +28,11 @@ def cluster(command: str, *arguments: str | Path) -> None:
     subprocess.run([os.environ["CLUSTER"], command, os.environ["ZABFS_DIR"], *arguments], check=True, timeout=TIMEOUT)
 
 
+def pid_of(role: str, server: int | str) -> int:
+    listing = subprocess.check_output([os.environ["CLUSTER"], "pids", os.environ["ZABFS_DIR"]], text=True, timeout=TIMEOUT)
+    return next(int(line.split()[2]) for line in listing.splitlines() if line.split()[:2] == [role, str(server)])
+
+
 def status() -> Any:
     return json.loads(zabfs("status", "--json", "--wait", str(TIMEOUT)))
 
@@ -63,14 +68,15 @@ def running(*command: str | Path) -> Iterator[subprocess.Popen[str]]:
 
 @contextlib.contextmanager
 def frozen(role: str, *servers: int) -> Iterator[None]:
-    """Stops servers with SIGSTOP until the block ends."""
+    """Stops servers at the same moment, with SIGSTOP, until the block ends."""
+    pids = [pid_of(role, server) for server in servers]
     try:
-        for server in servers:
-            cluster("kill", role, str(server), "STOP")
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
         yield
     finally:
-        for server in servers:
-            cluster("kill", role, str(server), "CONT")
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
 
 
 class Terminal:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 from prometheus import ALERTS, RULES, firing, scrape, wait_until_silent
-from steps import cluster, eventually, running, status
+from steps import cluster, eventually, pid_of, running, status
 from support import TIMEOUT, error_of, run, zabfs
 
 CLUSTER = Path(os.environ["ZABFS_DIR"])
@@ -32,11 +32,6 @@ def healthy():
 
 def follower():
     return str(next(server["id"] for server in status()["metadata"] if server["role"] == "follower"))
-
-
-def pid_of(role, name):
-    listing = subprocess.check_output([os.environ["CLUSTER"], "pids", CLUSTER], text=True, timeout=TIMEOUT)
-    return next(line.split()[2] for line in listing.splitlines() if line.split()[:2] == [role, str(name)])
 
 
 def write(path, contents):
@@ -128,7 +123,7 @@ def test_a_slow_metadata_disk(a):
     delay = ["-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:delay_exit=400000"]
     changes = running("bash", "-c", 'while touch "$0" && sync "$0"; do sleep 0.1; done', a / "touched")
     with changes, contextlib.ExitStack() as stack, firing("ZabfsMetadataDiskSlow"):
-        stack.enter_context(running("strace", "-fqq", "-o", os.devnull, *delay, "-p", pid_of("metadata", follower())))
+        stack.enter_context(running("strace", "-fqq", "-o", os.devnull, *delay, "-p", str(pid_of("metadata", follower()))))
 
 
 def test_a_small_metadata_disk():

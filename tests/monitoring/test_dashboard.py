@@ -178,8 +178,8 @@ def test_a_session_without_reports_is_not_called_idle(page, b):
     with subprocess.Popen([os.environ["ZABFS_BIN"], "fs", "put", "-", "/put"], stdin=subprocess.PIPE) as put:
         assert put.stdin
         put.stdin.write(os.urandom(8 << 20))
-        listed = shows(page, "sessions", "not measured", f"{b} client 0 0 B/s 0 B/s")
-        assert re.search(r"\(zabfs-fs\) \S+ not measured not measured not measured", listed)
+        eventually(lambda: page.text("sessions"), re.compile(r"\(zabfs-fs\) \S+( not measured){3}").search)
+        shows(page, "sessions", f"{b} client 0 0 B/s 0 B/s")
         shows(page, "figures", "1 not measured")
         assert "(1 not measured)" in zabfs("top")
     assert put.returncode == 0
@@ -197,6 +197,22 @@ def test_each_pool_has_its_free_space(page):
     finally:
         zabfs("pool", "remove", "single")
     shows(page, "figures", "32 of 32 1 pool")
+
+
+def test_a_full_pool_is_critical(page, a):
+    zabfs("data", "set-nearfull-ratio", "0.0001")
+    zabfs("data", "set-full-ratio", "0.0001")
+    try:
+        fill = ["dd", "if=/dev/zero", f"of={a}/filler", "bs=1M", "oflag=sync"]
+        assert b"No space left" in subprocess.run(fill, capture_output=True, timeout=TIMEOUT, check=False).stderr
+        shows(page, "verdict", "Critical")
+        shows(page, "problems", "is full")
+        shows(page, "tree", "full")
+        shows(page, "groups", "available: 0 B")
+    finally:
+        zabfs("data", "set-full-ratio", "0.95")
+        zabfs("data", "set-nearfull-ratio", "0.85")
+    shows(page, "verdict", "Healthy")
 
 
 def test_it_is_usable_on_a_phone(page):

@@ -202,12 +202,13 @@ fn data_servers(status: &ClusterStatus, coverage: &Coverage, map: &ClusterMap, o
             "in_cluster": server.in_cluster,
             "used": report.map(|report| report.used),
             "capacity": report.map(|report| report.capacity),
+            "is_full": report.map(|report| report.used >= status.full_ratios.full_at(report.capacity)),
         })
     });
     json!({
         "roots": placement::tree(map, &overview.maintenance),
         "servers": servers.collect::<Value>(),
-        "full_ratios": status.full_ratios,
+        "nearfull": status.full_ratios.nearfull,
     })
 }
 

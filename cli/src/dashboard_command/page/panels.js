@@ -66,7 +66,7 @@ export function recovery({ parts, peak }) {
   ];
 }
 
-export function tree({ roots, servers: all, full_ratios: { nearfull, full } }) {
+export function tree({ roots, servers: all, nearfull }) {
   const byId = new Map(all.map((server) => [server.id, server]));
   // The map may be newer than the status.
   const below = (node) => (node.children ? node.children.flatMap(below) : [byId.get(node.server) ?? {}]);
@@ -77,6 +77,7 @@ export function tree({ roots, servers: all, full_ratios: { nearfull, full } }) {
       server.class ? muted(" ", name(server.class)) : null,
       server.up === false && [" ", pill("error", "down")],
       server.up === true && server.used === null && [" ", pill("idle", "no report")],
+      server.is_full === true && [" ", pill("error", "full")],
       server.in_cluster === false && [" ", pill("idle", "out")],
       node.maintenance && [" ", pill("warning", "maintenance")],
     ];
@@ -86,7 +87,7 @@ export function tree({ roots, servers: all, full_ratios: { nearfull, full } }) {
     const counted = node.children ? servers.filter((server) => server.in_cluster !== false) : servers;
     const [used, capacity] = [sum(counted, (server) => server.used), sum(counted, (server) => server.capacity)];
     const share = capacity > 0 ? used / capacity : null;
-    const level = share * 1e4 >= full ? "error" : share * 1e4 >= nearfull ? "warning" : "ok";
+    const level = counted.every((server) => server.is_full) ? "error" : share * 1e4 >= nearfull ? "warning" : "ok";
     const title = el("td", label(node, servers));
     title.style.paddingLeft = `${12 * depth}px`;
     const row = el(
