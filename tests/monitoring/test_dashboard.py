@@ -269,6 +269,25 @@ def test_only_the_outdated_part_turns_gray(page):
     eventually(lambda: is_gray(page, "events"), lambda gray: not gray)
 
 
+def test_a_sample_from_before_the_page_turned_gray_does_not_end_that(page):
+    ages = """((real, ages) => {
+        window.fetch = async (...request) => {
+            const state = await (await real(...request)).json();
+            if (ages.length === 0) window.fetch = real;
+            Object.assign(state.cluster, { age: ages.shift() ?? 900, lifetime: 600 });
+            return Response.json(state);
+        };
+    })(fetch, [900, 500, 900])"""
+    shows(page, "verdict", "Healthy")
+    with page.recording("verdict", "updated") as frames:
+        page.run(ages)
+        shows(page, "updated", "min")
+        shows(page, "updated", "live")
+    gray = [at for at, frame in enumerate(frames) if "min" in frame["updated"]]
+    assert any(frame["updated"].startswith("8 min") for frame in frames)
+    assert "Healthy" not in {frame["verdict"] for frame in frames[gray[0] : gray[-1]]}
+
+
 def test_a_frozen_cluster_turns_gray_here_and_in_top(page):
     terminal = Terminal()
     with terminal.running("top"):

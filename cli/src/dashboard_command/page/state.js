@@ -21,13 +21,19 @@ let last = null;
 /** A stopwatch from the request that is under way. */
 let pending = null;
 let hasFailed = false;
+/** For each part that is outdated, a stopwatch from when that was noticed. */
+const outdatedFor = new Map();
 
 /** The part with this name as `{ value, age, isOutdated }`, or null if there is none. */
 export function part(name) {
   const found = last?.parts[name];
   if (!found) return null;
   const age = found.age + last.elapsed();
-  return { value: found.value, age, isOutdated: age >= found.lifetime + last.slowness };
+  // After a stall, the dashboard may have a slightly newer sample from before it. Only one from after the stall counts.
+  const isOutdated = age >= Math.min(found.lifetime + last.slowness, outdatedFor.get(name)?.() ?? Infinity);
+  if (!isOutdated) outdatedFor.delete(name);
+  else if (!outdatedFor.has(name)) outdatedFor.set(name, stopwatch());
+  return { value: found.value, age, isOutdated };
 }
 
 export const isDisconnected = () => hasFailed || (pending !== null && pending() >= SILENCE);
