@@ -16,6 +16,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("install::the_helper_of_mount_mounts", (60, 60), mount_helper),
     ("install::the_packages_work_for_root_and_an_ordinary_user", (120, 120), packages),
     ("install::the_readme_sets_up_four_machines_under_systemd", (300, 300), readme),
+    ("install::a_release_continues_after_an_interruption", (60, 60), release),
 ];
 
 /// Called as mount(8) does it for a line of fstab.
@@ -79,4 +80,8 @@ fn readme(scene: &Scene) -> anyhow::Result<()> {
     let command = format!("unshare -m -n '{}' \"$PWD\"/*.deb '{SYSTEM}' {with_two_disks}", script.display());
     print!("{}", scene.bash(240, &command)?);
     Ok(())
+}
+
+fn release(scene: &Scene) -> anyhow::Result<()> {
+    scene.bash(50, &format!("'{}/tests/scenarios/release.sh'", programs::workspace().display())).map(drop)
 }
