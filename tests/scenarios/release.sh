@@ -23,7 +23,7 @@ if grep -qf ../interrupts <<< "$call"; then kill -TERM 0; fi
 ! grep -qf ../fails <<< "$call"
 END
 chmod +x scripts/test source/bin/zabfs
-for name in scripts/{package,image,install-tools,compat} tests/scenarios/emulated.sh; do cp scripts/test $name; done
+for name in scripts/{package,image,install-tools,compat} tests/scenarios/emulated.sh; do cp scripts/test "$name"; done
 git init --quiet
 commit() { git add --all; git -c user.name=test -c user.email=test@zabfs.invalid commit --quiet --message change; }
 commit
