@@ -18,7 +18,14 @@ cat > scripts/test << 'END'
 #!/bin/bash
 call="${0##*/} $*"
 echo "$call" >> ../calls
-if [[ $call = package* ]]; then mkdir -p "${!#}"; touch "${!#}"/zabfs.{deb,rpm}; tar -czf "${!#}/zabfs.tar.gz" source; fi
+if [[ $call = package* ]]; then
+    mkdir -p "${!#}"
+    touch "${!#}"/zabfs.{deb,rpm}
+    # As in a real build, the binary names a commit.
+    cp -r source target/
+    echo "# ${ZABFS_COMMIT:-$(git rev-parse HEAD)}" >> target/source/bin/zabfs
+    tar -czf "${!#}/zabfs.tar.gz" -C target source
+fi
 if grep -qf ../interrupts <<< "$call"; then kill -TERM 0; fi
 ! grep -qf ../fails <<< "$call"
 END
