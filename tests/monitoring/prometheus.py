@@ -66,8 +66,10 @@ def disagreement(history: list[Scrape], among: Sequence[str], firing: Sequence[s
             }
         ],
     }
+    # Hours take long to evaluate by the minute.
+    step = "5m" if minutes > 60 else "1m"
     with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:
-        json.dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [test]}, file)
+        json.dump({"rule_files": [str(RULES)], "evaluation_interval": step, "tests": [test]}, file)
         file.flush()
         command = [os.environ["PROMTOOL"], "test", "rules", file.name]
         result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
