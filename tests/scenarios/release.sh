@@ -42,6 +42,7 @@ release() {
     setsid --wait scripts/release "${@:3}" > ../table 2> /dev/null || status=$?
     [ "$status $(awk 'NR > 2 { printf "%s", $4 == "pending" ? "-" : substr($4, 1, 1) }' ../table)" = "$1 $2" ]
 }
+passed_tests_file() { awk '/ unit$/ { print $4 }' ../calls; }
 ran() { [ "$(awk '/^(test|compat)/ { n++ } END { print n + 0 }' ../calls)" = "$1" ]; }
 
 echo 'passed process kernels::' > ../interrupts
@@ -51,24 +52,28 @@ release 130 ppfpi----
 release 1 ppfpppppp
 ran 5
 [ "$(grep -c '^package' ../calls)" = 1 ]
+earlier=$(passed_tests_file)
 
-# A repaired test needs new packages, but the binaries are the same.
+# A commit may add tests, so every step runs again. The binaries are the same, so the passed tests still count.
 : > ../fails
 echo repaired > tests/repaired
 release 1 ''
 commit
 release 1 ooooooooo --table
-release 0 ppppppppo systemd
+release 0 pppoooooo systemd
 ran 1
+release 0 ppppppppp
+ran 5
+[ "$(passed_tests_file)" = "$earlier" ]
 release 0 ppppppppp
 ran 0
 
-for file in source/bin/zabfs contrib/unit; do
+for file in source/bin/zabfs contrib/unit scripts/package; do
     echo '# changed' >> $file
     commit
-    release 0 ppooooopo compat
     release 0 ppppppppp
-    ran 5
+    [ "$(passed_tests_file)" != "$earlier" ]
+    earlier=$(passed_tests_file)
 done
 
 echo package > ../fails
