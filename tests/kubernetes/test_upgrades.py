@@ -49,8 +49,7 @@ def apply_rendered(settings):
 
 def test_an_upgrade_from_the_release_ends_no_mount():
     load_image("released", {"ZABFS_BIN": str(RELEASED / "zabfs"), "ZABFS_CSI_BIN": str(RELEASED / "zabfs-csi")})
-    # That chart's schema asks for 120 s.
-    flags = f"-n zabfs --create-namespace --wait --wait-for-jobs --timeout 10m --skip-schema-validation --set {GRACE}"
+    flags = f"-n zabfs --create-namespace --wait --wait-for-jobs --timeout 10m --set {GRACE}"
     shell(f"helm install zabfs {RELEASED}/chart {flags},image.tag=released")
     start(claim("written", accessModes=["ReadWriteOnce"]), pod("writer", "written", "node2", WRITER))
     began = time.monotonic()

@@ -3,4 +3,6 @@
 mod architecture;
 mod encodings;
 mod input;
+#[path = "../released/32d40bd1/program.rs"]
+mod released_program;
 mod simulation;

@@ -121,7 +121,7 @@ fn lab(scene: &Scene, file: &str) -> anyhow::Result<()> {
     command.args(["-B", "-m", "pytest", "-xsv", "-p", "no:cacheprovider", "--tb=short", file]);
     command.current_dir(programs::workspace().join("tests/kubernetes"));
     command.env("PATH", path).env("TEST_DIR", scene.dir()).env("ZABFS_CSI_BIN", driver());
-    command.env("RELEASED_DRIVER", programs::target_directory().join("compat/driver"));
+    command.env("RELEASED_DRIVER", programs::target_directory().join("compat/release"));
     let output =
         programs::run(command.env("ZABFS_BIN", std::path::absolute(programs::zabfs_binary()?)?), LAB_LIMIT)?;
     print!("{}", output.stdout);

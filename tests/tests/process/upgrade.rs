@@ -198,12 +198,8 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
     ensure!(fs::read_to_string(fresh.join(".zabfs/queues/kept"))? == "record", "the record has changed");
     drop(lock);
     run(&new, &format!("config set metadata_backup_recipient {}", crate::authority::PUBLIC))?;
-    refused(
-        &old,
-        &format!("metadata backup {}", scene.dir().join("clear").display()),
-        "needs a newer zabfs",
-    )?;
-    refused(&new, "cert rotate-ca --timeout 3", "and has to be upgraded")?;
+    run(&old, &format!("metadata backup {}", scene.dir().join("encrypted").display()))?;
+    run(&new, "cert rotate-ca --timeout 60")?;
     loads.iter().try_for_each(|load| load.wait_for_progress(LIMIT))?;
     let mut written = Vec::new();
     for (load, mnt) in loads.into_iter().zip(&mounts) {
@@ -212,7 +208,6 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
         written.extend(finished.written);
         old.umount(mnt)?;
     }
-    run(&new, "cert rotate-ca --timeout 60")?;
     written.iter().try_for_each(|file| file.verify(&fresh)).context("on a new mount")?;
     verify_files(&fresh, FILES)?;
     wait_for_new_processes(&new, 7, 7)?;
