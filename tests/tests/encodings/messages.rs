@@ -54,6 +54,69 @@ pub(super) fn messages() -> Vec<Message> {
     ]
 }
 
+/// The types that are part of a message, and of a stored record too.
+pub(super) fn stored_types() -> Vec<Message> {
+    vec![
+        message::<protocol::meta::MetaReply>("meta::MetaReply"),
+        message::<protocol::meta::Push>("meta::Push"),
+        message::<protocol::znode::Outcomes>("znode::Outcomes"),
+        message::<protocol::object::Outcome>("object::Outcome"),
+        message::<protocol::object::Refusal>("object::Refusal"),
+        message::<protocol::coordination::transaction::Failure>("coordination::transaction::Failure"),
+        message::<protocol::Attr>("Attr"),
+        message::<protocol::Truncation>("Truncation"),
+        message::<protocol::meta::ClientInfo>("meta::ClientInfo"),
+        message::<protocol::locks::LockTable>("locks::LockTable"),
+        message::<protocol::map::DataServerInfo>("map::DataServerInfo"),
+        message::<protocol::map::Pool>("map::Pool"),
+        message::<protocol::map::PgConfig>("map::PgConfig"),
+        message::<protocol::map::Overrides>("map::Overrides"),
+        message::<protocol::map::Generation>("map::Generation"),
+        message::<protocol::meta::FullRatios>("meta::FullRatios"),
+        message::<protocol::ticket::TicketSecret>("ticket::TicketSecret"),
+        message::<protocol::access::Scope>("access::Scope"),
+        message::<protocol::access::TokenTerms>("access::TokenTerms"),
+        message::<protocol::access::Holder>("access::Holder"),
+        message::<protocol::access::AuthorityPem>("access::AuthorityPem"),
+        message::<protocol::access::Joined>("access::Joined"),
+        message::<protocol::identity::Role>("identity::Role"),
+        message::<protocol::fleet::Event>("fleet::Event"),
+        message::<protocol::quota::Limits>("quota::Limits"),
+        message::<protocol::terms::Amount>("terms::Amount"),
+        message::<protocol::trash::Entry>("trash::Entry"),
+        message::<protocol::coordination::Instance>("coordination::Instance"),
+        message::<protocol::coordination::watch::ChangeKind>("coordination::watch::ChangeKind"),
+        message::<protocol::snapshot::State>("snapshot::State"),
+        message::<protocol::snapshot::Period>("snapshot::Period"),
+        message::<protocol::snapshot::Retention>("snapshot::Retention"),
+        message::<protocol::snapshot::Property>("snapshot::Property"),
+        message::<protocol::object::AccessKey>("object::AccessKey"),
+        message::<protocol::object::KeyTerms>("object::KeyTerms"),
+        message::<protocol::object::Digest>("object::Digest"),
+        message::<protocol::object::Labels>("object::Labels"),
+        message::<protocol::object::UploadState>("object::UploadState"),
+        message::<protocol::object::PartState>("object::PartState"),
+        message::<protocol::object::settings::Settings>("object::settings::Settings"),
+        message::<protocol::znode::Lifetime>("znode::Lifetime"),
+        message::<protocol::znode::Event>("znode::Event"),
+        message::<protocol::meta::BackupHead>("meta::BackupHead"),
+        message::<protocol::history::Mark>("history::Mark"),
+        message::<protocol::replication::LogEntry>("replication::LogEntry"),
+        message::<protocol::replication::Position>("replication::Position"),
+        message::<protocol::replication::Fill>("replication::Fill"),
+        message::<protocol::replication::Cursor>("replication::Cursor"),
+        message::<protocol::replication::Unit>("replication::Unit"),
+        message::<protocol::replication::TableImage>("replication::TableImage"),
+        message::<protocol::replication::ScrubRecord>("replication::ScrubRecord"),
+        message::<protocol::cold::Code>("cold::Code"),
+        message::<protocol::cold::Policy>("cold::Policy"),
+        message::<protocol::cold::fragment::FragmentId>("cold::fragment::FragmentId"),
+        message::<protocol::cold::fragment::Damage>("cold::fragment::Damage"),
+        message::<zab::Membership>("zab::Membership"),
+        message::<zab::Record>("zab::Record"),
+    ]
+}
+
 fn message<T: Serialize + DeserializeOwned + Debug>(name: &'static str) -> Message {
     Message {
         name,
@@ -74,14 +137,22 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// With `ZABFS_RECORD_ENCODINGS=FILE`, this also writes the recording of the tree's newest protocol version.
-#[test]
-fn every_variant_of_every_message_has_a_sample() {
+/// Lines that reach every variant of these types.
+fn recording(types: &[Message]) -> String {
     let mut coverage = Coverage::default();
     let lines: Vec<String> =
-        messages().iter().flat_map(|message| (message.samples)(message.name, &mut coverage)).collect();
+        types.iter().flat_map(|message| (message.samples)(message.name, &mut coverage)).collect();
     assert_eq!(coverage.missed(), [""; 0]);
-    if let Some(path) = std::env::var_os("ZABFS_RECORD_ENCODINGS") {
-        std::fs::write(path, lines.join("\n") + "\n").expect("the recording can be written");
+    lines.join("\n") + "\n"
+}
+
+/// With `ZABFS_RECORD_ENCODINGS=DIRECTORY`, this also writes the recordings of this tree.
+#[test]
+fn every_variant_of_every_message_has_a_sample() {
+    let protocol = recording(&messages());
+    if let Some(directory) = std::env::var_os("ZABFS_RECORD_ENCODINGS").map(std::path::PathBuf::from) {
+        for (name, text) in [("protocol.txt", protocol), ("stored-types.txt", recording(&stored_types()))] {
+            std::fs::write(directory.join(name), text).expect("the recording can be written");
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The wire encodings of protocol versions 22 to 25, which released processes speak.
+//! The wire encodings of protocol versions 22 to 26, which released processes speak, and of the messages that are stored.
 //!
 //! `tests/released/README.md` says how they were recorded. A failure here means that a rolling upgrade would break.
 
@@ -11,13 +11,12 @@ use protocol::identity::Fingerprint;
 use protocol::ticket::{TicketKey, TicketSecret};
 use protocol::{InodeId, SessionId, channel_kind};
 
-use messages::{hex, messages};
+use messages::{Message, hex, messages, stored_types};
 
 /// Every recorded encoding still decodes to the recorded value, and that value still encodes to the same bytes.
-fn assert_unchanged(version: u16) {
-    let path = cluster_tests::programs::workspace().join(format!("tests/released/protocol-{version}.txt"));
+fn assert_recorded(file: &str, messages: &[Message]) {
+    let path = cluster_tests::programs::workspace().join("tests/released").join(file);
     let recording = std::fs::read_to_string(path).expect("the recording is in the repository");
-    let messages = messages();
     for recorded in recording.lines() {
         let [name, encoding, _] = recorded.splitn(3, ' ').collect::<Vec<_>>()[..] else {
             panic!("not a line TYPE ENCODING VALUE: {recorded}")
@@ -25,9 +24,24 @@ fn assert_unchanged(version: u16) {
         let byte = |at| u8::from_str_radix(&encoding[at..at + 2], 16).expect("the encoding is hexadecimal");
         let bytes: Vec<u8> = (0..encoding.len()).step_by(2).map(byte).collect();
         let message = messages.iter().find(|message| message.name == name).expect("no message is removed");
-        assert_eq!((message.decode)(name, &bytes).as_deref(), Ok(recorded), "protocol {version} has changed");
+        assert_eq!((message.decode)(name, &bytes).as_deref(), Ok(recorded), "a type of {file} has changed");
     }
-    assert!(recording.lines().count() > 500, "the recording of protocol {version} is incomplete");
+    assert!(recording.lines().count() > 200, "the recording {file} is incomplete");
+}
+
+fn assert_unchanged(version: u16) {
+    assert_recorded(&format!("protocol-{version}.txt"), &messages());
+}
+
+#[test]
+fn messages_of_protocol_26_are_unchanged() {
+    assert_unchanged(26);
+}
+
+/// These outlive every protocol version.
+#[test]
+fn messages_that_are_stored_are_unchanged() {
+    assert_recorded("32d40bd1/stored-types.txt", &stored_types());
 }
 
 #[test]

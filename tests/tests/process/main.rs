@@ -198,6 +198,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
         released::second::TESTS,
         released::third::TESTS,
         released::fourth::TESTS,
+        released::fifth::TESTS,
         released::interface::TESTS,
         snapshots::TESTS,
         gateways::TESTS,

@@ -1,6 +1,6 @@
 //! The state that release 7de7b38 stored.
 
-use super::{FIRST, settings, use_further, verify_in_flight, verify_locks};
+use super::{BACKUP, FIRST, settings, use_further, verify_in_flight, verify_locks};
 use crate::Row;
 use crate::scene::Scene;
 
@@ -29,7 +29,7 @@ fn killed(scene: &Scene) -> anyhow::Result<()> {
 }
 
 fn restored(scene: &Scene) -> anyhow::Result<()> {
-    let cluster = FIRST.restore(scene, &settings())?;
+    let cluster = FIRST.restore(scene, &settings(), BACKUP)?;
     cluster.start_all()?;
     FIRST.verify(scene, &cluster, &scene.mount(&cluster, "mnt")?)
 }

@@ -8,25 +8,20 @@ use cluster_tests::harness::{Cluster, Server, wait_until};
 use cluster_tests::programs::zabfs_binary;
 use serde_json::Value;
 
-use super::second::{killed, restored};
-use super::third::joined;
-use super::{FOURTH, LIMIT, settings};
+use super::second::killed;
+use super::{FOURTH, LIMIT, Release, settings};
 use crate::Row;
 use crate::maintenance::zabfs;
 use crate::scene::Scene;
 
-pub(crate) const TESTS: &[Row] = &[
-    ("released::e6e1eb6_killed_cluster_is_recovered", (120, 120), |scene| killed(scene, FOURTH)),
-    ("released::e6e1eb6_backup_is_restored", (120, 120), |scene| restored(scene, FOURTH)),
-    ("released::e6e1eb6_joined_machines_keep_their_disks", (120, 120), |scene| joined(scene, FOURTH)),
-    ("released::e6e1eb6_interrupted_work_is_finished", (120, 120), interrupted),
-];
+pub(crate) const TESTS: &[Row] =
+    &[("released::e6e1eb6_killed_cluster_is_recovered", (120, 120), |scene| killed(scene, FOURTH))];
 
 /// Size of the file that was being converted.
 const CONVERTED_BYTES: u64 = 16 << 20;
 
-fn interrupted(scene: &Scene) -> anyhow::Result<()> {
-    FOURTH.extract_from("interrupted.tar.xz", "interrupted", scene.dir())?;
+pub(super) fn interrupted(scene: &Scene, release: Release) -> anyhow::Result<()> {
+    release.extract_from("interrupted.tar.xz", "interrupted", scene.dir())?;
     let cluster = Cluster::adopt(&scene.dir().join("cluster"), &settings())?;
     cluster.start_all()?;
     let mnt = scene.mount(&cluster, "mnt")?;
@@ -46,7 +41,7 @@ fn interrupted(scene: &Scene) -> anyhow::Result<()> {
         cd rescued
         [ "$(cat link renamed; stat -c %a directory; getfattr --only-values -n user.kind link)" = $'savedcommitted750\ntext' ]"#,
         zabfs_binary()?.display(),
-        FOURTH.recorded("saved-work.tar").display()
+        release.recorded("saved-work.tar").display()
     );
     scene.bash(60, &script)?;
     wait_until("the conversion to end", LIMIT, || {

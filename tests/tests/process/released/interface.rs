@@ -1,4 +1,4 @@
-//! The commands, flags, mount options, special files, JSON keys, metrics and chart values of the releases.
+//! The commands, flags, mount options, special files, JSON keys, metrics and chart values of the last release.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,9 +6,9 @@ use std::process::Command;
 
 use anyhow::ensure;
 use cluster_tests::harness::{Options, Settings};
-use cluster_tests::programs::{self, zabfs_binary};
+use cluster_tests::programs::{self, workspace, zabfs_binary};
 
-use super::{FIRST, FOURTH, LIMIT, Release, SECOND, THIRD, settings};
+use super::{FIFTH, LIMIT, settings};
 use crate::Row;
 use crate::scene::Scene;
 
@@ -18,27 +18,16 @@ pub(crate) const TESTS: &[Row] = &[
 ];
 
 fn interface(scene: &Scene) -> anyhow::Result<()> {
-    let settings = Settings { metrics_port: Some(9100), ..settings() };
+    let settings = Settings { metrics_port: Some(9100), zookeeper_port: Some(2181), ..settings() };
     let cluster = scene.cluster_with(&Options { data: 4, settings, ..Options::default() })?;
-    // Each release's script describes what that release added.
-    let describe = |release: Release| {
-        let mut script = Command::new(release.recorded("describe-interface"));
-        script.arg(zabfs_binary()?).arg(cluster.layout().dir()).env("PYTHONPATH", FIRST.recorded(""));
-        programs::run(&mut script, 2 * LIMIT)?.success()
-    };
-    let mut today = describe(FIRST)?;
-    cluster.set_zookeeper_port(2181)?;
-    cluster.start_all()?;
-    today += &describe(SECOND)?;
-    today += &describe(THIRD)?;
-    today += &describe(FOURTH)?;
+    let mut describe = Command::new(workspace().join("tests/released/interface/describe"));
+    let today =
+        programs::run(describe.arg(zabfs_binary()?).arg(cluster.layout().dir()), 4 * LIMIT)?.success()?;
     fs::write(scene.dir().join("interface.txt"), &today)?;
-    for release in [FIRST, SECOND, THIRD, FOURTH] {
-        let recorded = fs::read_to_string(release.recorded("interface.txt"))?;
-        ensure!(recorded.lines().count() > 1000, "the recording in {} is incomplete", release.0);
-        let breaks = breaks(&recorded, &today);
-        ensure!(breaks.is_empty(), "the released interface is broken:\n{}", breaks.join("\n"));
-    }
+    let recorded = fs::read_to_string(FIFTH.recorded("interface.txt"))?;
+    ensure!(recorded.lines().count() > 1000, "the recording is incomplete");
+    let breaks = breaks(&recorded, &today);
+    ensure!(breaks.is_empty(), "the released interface is broken:\n{}", breaks.join("\n"));
     Ok(())
 }
 

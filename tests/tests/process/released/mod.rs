@@ -2,6 +2,7 @@
 //!
 //! `tests/released/README.md` says how these were recorded.
 
+pub(crate) mod fifth;
 pub(crate) mod first;
 pub(crate) mod fourth;
 pub(crate) mod interface;
@@ -26,13 +27,20 @@ use crate::quotas;
 use crate::scene::Scene;
 
 /// A release's killed cluster has all that its stopped one and its backup have, and CI reads that. CI also reads the oldest
-/// stopped cluster, and restores the oldest and the newest backup.
+/// stopped cluster, restores the oldest and the newest backup, and finishes the newest interrupted work.
 pub(crate) const LONG_TESTS: &[Row] = &[
     ("released::dd5ae17_stopped_cluster_is_read", (120, 120), |scene| second::stopped(scene, SECOND)),
     ("released::dd5ae17_backup_is_restored", (120, 120), |scene| second::restored(scene, SECOND)),
     ("released::ada61a4_stopped_cluster_is_read", (120, 120), |scene| second::stopped(scene, THIRD)),
     ("released::ada61a4_backup_is_restored", (120, 120), |scene| second::restored(scene, THIRD)),
     ("released::e6e1eb6_stopped_cluster_is_read", (120, 120), |scene| second::stopped(scene, FOURTH)),
+    ("released::e6e1eb6_backup_is_restored", (120, 120), |scene| second::restored(scene, FOURTH)),
+    ("released::e6e1eb6_joined_machines_keep_their_disks", (120, 120), |scene| third::joined(scene, FOURTH)),
+    ("released::e6e1eb6_interrupted_work_is_finished", (120, 120), |scene| {
+        fourth::interrupted(scene, FOURTH)
+    }),
+    ("released::32d40bd1_stopped_cluster_is_read", (120, 120), |scene| second::stopped(scene, FIFTH)),
+    ("released::32d40bd1_backup_is_restored", (120, 120), |scene| second::restored(scene, FIFTH)),
 ];
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -49,6 +57,11 @@ const FIRST: Release = Release(".");
 const SECOND: Release = Release("dd5ae17");
 const THIRD: Release = Release("ada61a4");
 const FOURTH: Release = Release("e6e1eb6");
+const FIFTH: Release = Release("32d40bd1");
+
+/// The arguments that name a backup in the directory `stopped`.
+const BACKUP: &str = "metadata.backup";
+const ENCRYPTED_BACKUP: &str = "encrypted.backup --key backup.key";
 
 fn settings() -> Settings {
     Settings { capacity: Some(CAPACITY), ..Settings::default() }
@@ -80,13 +93,14 @@ impl Release {
     }
 
     /// The stopped cluster, with its metadata servers made anew from the backup. Starts nothing.
-    fn restore(self, scene: &Scene, settings: &Settings) -> anyhow::Result<Cluster> {
+    fn restore(self, scene: &Scene, settings: &Settings, backup: &str) -> anyhow::Result<Cluster> {
         let cluster = self.unpack(scene, "stopped", settings)?;
         scene.bash(20, "find cluster/metadata-* -mindepth 1 -maxdepth 1 ! -name tls -exec rm -r {} +")?;
-        let backup = scene.dir().join("metadata.backup");
-        let backup = backup.to_str().context("the test's directory is not UTF-8")?;
-        zabfs(&cluster, &["metadata", "backup", backup, "--verify"], LIMIT)?.success()?;
-        zabfs(&cluster, &["metadata", "restore", backup], LIMIT)?.success()?;
+        let metadata = format!("'{}' metadata", zabfs_binary()?.display());
+        scene.bash(
+            60,
+            &format!("{metadata} backup {backup} --verify; {metadata} restore {backup} --dir cluster"),
+        )?;
         Ok(cluster)
     }
 

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use cluster_tests::harness::{Cluster, MountCall, Settings, wait_until};
 use cluster_tests::programs::{self, zabfs_binary};
 
-use super::{LIMIT, Release, SECOND, use_further, verify_in_flight, verify_locks};
+use super::{BACKUP, LIMIT, Release, SECOND, use_further, verify_in_flight, verify_locks};
 use crate::Row;
 use crate::hosts::{Host, Site};
 use crate::maintenance::zabfs;
@@ -78,7 +78,11 @@ pub(super) fn killed(scene: &Scene, release: Release) -> anyhow::Result<()> {
 }
 
 pub(super) fn restored(scene: &Scene, release: Release) -> anyhow::Result<()> {
-    let cluster = release.restore(scene, &settings())?;
+    restored_from(scene, release, BACKUP)
+}
+
+pub(super) fn restored_from(scene: &Scene, release: Release, backup: &str) -> anyhow::Result<()> {
+    let cluster = release.restore(scene, &settings(), backup)?;
     // A restore ends every join token.
     scene.bash(20, "sed -i '/^token /d' expected.txt")?;
     cluster.start_all()?;

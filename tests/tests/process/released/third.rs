@@ -12,6 +12,11 @@ pub(crate) const TESTS: &[Row] = &[
 ];
 
 pub(super) fn joined(scene: &Scene, release: Release) -> anyhow::Result<()> {
+    joined_with(scene, release, "true")
+}
+
+/// `check` runs on the machine with two disks, before it removes one.
+pub(super) fn joined_with(scene: &Scene, release: Release, check: &str) -> anyhow::Result<()> {
     let site = Site::new(scene, &["site"])?;
     let host = site.boot("site")?;
     release.extract("joined", &host.dir.join("disk"))?;
@@ -21,6 +26,7 @@ pub(super) fn joined(scene: &Scene, release: Release) -> anyhow::Result<()> {
         )?;
         start_and_grow(&host)?;
         host.wait("zabfs upgrade finish")?;
+        host.run(&format!("export ZABFS_DIR=/var/lib/zabfs/node2/etc; set +o pipefail; {check}"))?;
         host.run(
             r#"export ZABFS_DIR=/var/lib/zabfs/node2/etc
             [ "$(zabfs disk list | grep -c ' up ')" = 2 ]
