@@ -54,6 +54,7 @@ mod runtime;
 mod sampler;
 mod scrub_command;
 mod serve;
+mod silent_mounts;
 mod snapshot_command;
 mod status_command;
 mod status_probe;

@@ -92,6 +92,9 @@ impl BackupCommand {
             return Ok(());
         }
         let (summary, is_encrypted) = self.write()?;
+        if self.from.is_none() {
+            crate::silent_mounts::warn(&self.client, "the backup lacks");
+        }
         let how = match (is_encrypted, &self.from) {
             (true, _) => ", encrypted",
             // The cluster's setting does not apply.

@@ -47,6 +47,10 @@ impl Network {
         }
     }
 
+    pub(crate) fn is_administrator(&self) -> bool {
+        matches!(self, Self::Quic(endpoint) if endpoint.identity().me().role == protocol::identity::Role::Admin)
+    }
+
     /// What this process's certificate is confined to.
     pub(crate) fn scope(&self) -> Option<&Scope> {
         match self {

@@ -60,6 +60,38 @@ def silence_costs_nothing(a, b, mount, command):
     expect(stale_sessions(command), [], "stale sessions")
 
 
+def reports_leave_a_silent_mount_alone(a, b, mount, command):
+    def work(directory):
+        log = os.open(directory / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        os.write(log, b"x" * 100_000)
+        os.fsync(log)
+        fcntl.flock(log, fcntl.LOCK_EX)
+        for number in range(20):
+            (directory / str(number)).write_text("deferred")
+        yield os.write(log, b"early")
+        os.write(log, b"late")
+        yield outcome(os.fsync, log)
+
+    (a / "job").mkdir()
+    worker = Actor(work, a / "job")
+    worker.step()
+    backup = b.parent.parent / "silent.bak"
+    with frozen(mount):
+        totals = ["quota get /", f"quota get /{b.name}/job"]
+        others = [f"quota list /{b.name}/job", "trash list", "trash size", "fsck", "locks", "top -n 1", "status"]
+        for line in (f"metadata backup {backup}", *totals, *others):
+            ran = zabfs(command, *line.split())
+            expect(ran.returncode, 0, f"the status of {line}, which says {ran.stdout}{ran.stderr}")
+            expect(len(stale_sessions(command)), 1, f"stale sessions after {line}")
+            if line not in others:
+                expect(f"({a.parent} on " in ran.stderr, True, f"whether {line} names the mount in {ran.stderr}")
+        os.getxattr(b.parent, "zabfs.rbytes")
+        expect(len(stale_sessions(command)), 1, "stale sessions")
+    expect(worker.step(), "ok", "fsync after the silence")
+    worker.stop()
+    expect(((b / "job/log").read_bytes()[100_000:], len(os.listdir(b / "job"))), (b"earlylate", 21), "the work")
+
+
 def a_loss_stops_the_mount(a, b, mount, command, rescue):
     (a / "kept").write_bytes(b"kept")
     # Repeated if the mount commits before it is stopped.

@@ -4,12 +4,11 @@ use crate::admin_client::WRONG_KIND;
 use crate::tree_command::path;
 use anyhow::{Context as _, Result, bail};
 use backup::step::Label;
-use fs_client::client::path::descend;
 use fs_client::data::DataClient;
 use fs_client::meta::znodes::Znodes;
 use fs_client::meta::{MetaClient, MetaFailure};
 use fs_client::snapshot::SnapshotReader;
-use protocol::identity::{ClusterId, Role};
+use protocol::identity::ClusterId;
 use protocol::snapshot::{Holder, Reply, Request, Retention, Schedule, Snapshot, State};
 use protocol::text::{escape, escape_path};
 use protocol::transport::Endpoint;
@@ -34,7 +33,6 @@ pub(super) struct Catalog {
     pub(super) reader: SnapshotReader,
     pub(super) cluster: ClusterId,
     pub(super) znodes: Znodes,
-    pub(super) is_administrator: bool,
 }
 
 /// The time in UTC, as a part of a name.
@@ -50,32 +48,11 @@ impl Catalog {
             reader: SnapshotReader::new(data),
             cluster: endpoint.identity().me().cluster,
             znodes: znodes.clone(),
-            is_administrator: endpoint.identity().me().role == Role::Admin,
         }
     }
 
     pub(super) fn label(&self, snapshot: &Snapshot) -> Label {
         Label::new(self.cluster, snapshot)
-    }
-
-    /// As [`path::directory`]. An ordinary lookup would end the session of a silent mount that has deferred changes there.
-    pub(super) async fn directory(&self, given: &Path) -> Result<(Vec<u8>, InodeId)> {
-        if !self.is_administrator || self.meta.leader_version().await < protocol::version::SAFE_BACKUPS {
-            return path::directory(&self.meta, given).await;
-        }
-        let locate = async |parent: &InodeId, name: &EntryName| match self
-            .meta
-            .snapshot(Request::Locate { parent: *parent, name: name.clone() })
-            .await?
-        {
-            Reply::Located(directory) => Ok(directory),
-            _ => Err(MetaFailure::Unexpected("a lookup")),
-        };
-        let path = path::in_tree(&self.meta, given).await?;
-        let found = descend(InodeId::ROOT, &path, locate, |_, error| Errno::from(error).into()).await;
-        let directory =
-            found.with_context(|| format!("the file system has no directory {}", escape(&path)))?;
-        Ok((path, directory))
     }
 
     /// The oldest first.
@@ -109,7 +86,7 @@ impl Catalog {
         let mut snapshots = self.all().await?;
         snapshots.retain(|snapshot| snapshot.path == path);
         if snapshots.is_empty() {
-            self.directory(given).await?;
+            path::directory(&self.meta, given).await?;
         }
         Ok((path, snapshots))
     }
@@ -179,7 +156,7 @@ impl Catalog {
             EntryName::new(name).with_context(|| format!("'{}' cannot name a snapshot", escape(name)))?;
         let deadline = Instant::now() + PATIENCE;
         // A lookup waits for a mount that has deferred changes of its directory.
-        let Ok(found) = timeout_at(deadline, self.directory(given)).await else {
+        let Ok(found) = timeout_at(deadline, path::directory(&self.meta, given)).await else {
             let status = self.meta.cluster_status(GRACE).await;
             let cause = status.map_or(NO_LEADER.to_owned(), |status| status.warnings.join("; "));
             bail!(

@@ -32,7 +32,7 @@ pub(crate) struct Import {
 
 impl Import {
     pub(super) async fn run(&self, catalog: &Catalog, arguments: &ClientArguments) -> Result<()> {
-        ensure!(catalog.is_administrator, "only administrators import mirrors");
+        ensure!(catalog.meta.is_administrator(), "only administrators import mirrors");
         let (place, mirror) =
             (path::new_in_tree(&catalog.meta, &self.directory).await?, escape_path(&self.mirror));
         let inside = path::on_this_cluster(&catalog.meta, &self.mirror).await;

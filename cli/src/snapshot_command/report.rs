@@ -95,7 +95,7 @@ pub(super) async fn schedule(command: &Schedule, catalog: &Catalog) -> Result<()
         // A schedule outlasts its directory, and can then only be shown or ended.
         let needs_directory = command.keep.as_ref().is_some_and(|keep| !keep.0.is_empty())
             || catalog.schedules().await?.iter().all(|schedule| schedule.path != path);
-        let directory = match catalog.directory(given).await {
+        let directory = match path::directory(&catalog.meta, given).await {
             Err(_) if !needs_directory => None,
             found => Some(found?.1),
         };

@@ -7,7 +7,7 @@ use fs_client::meta::{MetaClient, MetaFailure};
 use protocol::coordination::watch::{PATH_BYTES_MAX, join, normalize};
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::text::{escape, escape_path};
-use protocol::{EntryName, Errno, FileKind, InodeId};
+use protocol::{EntryName, Errno, FileKind, InodeId, snapshot};
 use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -125,10 +125,26 @@ pub(crate) async fn directory_at(meta: &MetaClient, path: &[u8]) -> Result<Inode
     descend(InodeId::ROOT, path, lookup, |_, error| Errno::from(error).into()).await
 }
 
+/// The same for administrators. It does not end the session of a silent mount that has deferred changes on the way.
+async fn locate(meta: &MetaClient, path: &[u8]) -> Result<InodeId, MetaFailure> {
+    let lookup = async |parent: &InodeId, name: &EntryName| match meta
+        .snapshot(snapshot::Request::Locate { parent: *parent, name: name.clone() })
+        .await?
+    {
+        snapshot::Reply::Located(directory) => Ok(directory),
+        _ => Err(MetaFailure::Unexpected("a lookup")),
+    };
+    descend(InodeId::ROOT, path, lookup, |_, error| Errno::from(error).into()).await
+}
+
 /// The directory that a user names, with its path from the root of the file system.
 pub(crate) async fn directory(meta: &MetaClient, given: &Path) -> anyhow::Result<(Vec<u8>, InodeId)> {
     let path = in_tree(meta, given).await?;
-    let found = directory_at(meta, &path).await;
+    let found =
+        match meta.is_administrator() && meta.leader_version().await >= protocol::version::SAFE_BACKUPS {
+            true => locate(meta, &path).await,
+            false => directory_at(meta, &path).await,
+        };
     let directory = found.with_context(|| format!("the file system has no directory {}", escape(&path)))?;
     Ok((path, directory))
 }

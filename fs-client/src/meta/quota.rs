@@ -9,8 +9,8 @@ use protocol::{InodeId, call, trash};
 const UNEXPECTED: MetaFailure = MetaFailure::Unexpected("a request about quotas");
 
 impl MetaClient {
-    /// A directory's totals and limits, with every change of a name or size that has returned in another session. EAGAIN while
-    /// the tree is being counted.
+    /// A directory's totals and limits, with every change of a name or size that has returned in another live session.
+    /// EAGAIN while the tree is being counted.
     pub async fn totals(&self, directory: InodeId) -> Result<Report, MetaFailure> {
         match self.ask_quota(quota::Request::Report(directory)).await? {
             quota::Reply::Report(report) => Ok(report),

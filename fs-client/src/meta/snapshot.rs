@@ -5,6 +5,11 @@ use protocol::snapshot::{Reply, Request};
 use protocol::{InodeId, call, version};
 
 impl MetaClient {
+    /// Whether the session has an administrator's certificate, which most requests about snapshots need.
+    pub fn is_administrator(&self) -> bool {
+        self.network.is_administrator()
+    }
+
     /// Makes one request about snapshots.
     pub async fn snapshot(&self, request: Request) -> Result<Reply, MetaFailure> {
         let leader = self.leader_version().await;

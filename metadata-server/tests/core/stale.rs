@@ -4,8 +4,10 @@ use super::leases::entry;
 use super::totals::{Volume, resize};
 use super::*;
 use protocol::call::Request;
+use protocol::coordination::watch::User;
 use protocol::meta::{LockRequest, LockResource};
 use protocol::presence::Presence;
+use protocol::trash;
 
 const SILENCE_MS: u64 = 2 * TIMEOUT_MS as u64;
 
@@ -175,6 +177,26 @@ fn a_reader_of_what_is_deferred_ends_a_stale_session() {
     assert!(rig.lives(silent));
     rig.insist(other, &create("f", None)).expect("a new name");
     assert!(!rig.lives(silent));
+}
+
+#[test]
+fn backups_and_reports_leave_a_stale_session_alone() {
+    let mut volume = Volume::new();
+    let (silent, admin) = (volume.rig.patient_mount(1), volume.admin);
+    assert_eq!(volume.rig.leased(silent, InodeId::ROOT, 0).len(), 1);
+    assert_eq!(volume.rig.answer(admin.connection, MetaRequest::Backup), Err(MetaError::Busy));
+    assert_eq!(volume.try_totals(InodeId::ROOT), Err(MetaError::Busy), "it may only be slow");
+    volume.rig.pass(SILENCE_MS, &[admin]);
+
+    volume.try_totals(InodeId::ROOT).expect("totals");
+    let listing = trash::Request::new(
+        User { uid: 0, gids: Vec::new() },
+        trash::Action::List { path: b"/".into(), after: 0 },
+    );
+    volume.rig.call(admin, Request::Trash(listing), None).expect("a listing");
+    let backup = volume.rig.ask(admin.connection, MetaRequest::Backup);
+    volume.rig.pass(2_000, &[admin]);
+    assert!(volume.rig.answers.get(&backup).is_none_or(Result::is_ok) && volume.rig.lives(silent));
 }
 
 #[test]

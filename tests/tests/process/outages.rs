@@ -49,6 +49,8 @@ pub(crate) fn command(stage: &Stage) -> anyhow::Result<String> {
 fn silence(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
     stage.play("outages", "silence_costs_nothing", &[&stage.first_mount()?, &command(&stage)?])?;
+    let arguments = [&stage.first_mount()?[..], &command(&stage)?];
+    stage.play("outages", "reports_leave_a_silent_mount_alone", &arguments)?;
     stage.play("outages", "attributes_follow_their_files_writes", &[&stage.first_mount()?])
 }
 

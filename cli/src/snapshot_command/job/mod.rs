@@ -128,8 +128,9 @@ impl Run<'_> {
     /// Checks all that can be checked, and removes what earlier runs have left.
     async fn prepare(&self) -> Result<(NamedLock, Mountpoint)> {
         let (Job { name, at, late_after, .. }, catalog) = (self.job, self.catalog);
-        ensure!(catalog.is_administrator, "only administrators run jobs on snapshots");
-        let (path, directory) = catalog.directory(&self.job.directory).await?;
+        ensure!(catalog.meta.is_administrator(), "only administrators run jobs on snapshots");
+        let (path, directory) =
+            crate::tree_command::path::directory(&catalog.meta, &self.job.directory).await?;
         let mountpoint = std::path::absolute(at.clone().unwrap_or(Path::new(MOUNTS).join(name.to_string())))?;
         mount::clear(&mountpoint)?;
         let (lock, place) = (self.lock().await?, Place::of_job(name));

@@ -59,7 +59,7 @@ fn prefix(target: &Path) -> Result<String> {
 impl Mirror {
     pub(super) async fn run(&self, catalog: &Catalog) -> Result<()> {
         let ((path, directory), target) =
-            (catalog.directory(&self.directory).await?, escape_path(&self.target));
+            (path::directory(&catalog.meta, &self.directory).await?, escape_path(&self.target));
         if let Some(inside) = path::on_this_cluster(&catalog.meta, &self.target).await {
             ensure!(
                 !protocol::coordination::watch::is_within(&inside, &path),

@@ -109,7 +109,8 @@ impl Restore {
         if catalog.meta.leader_version().await < SAFE_BACKUPS {
             return Some("until the metadata leader is upgraded");
         }
-        (self.to.is_some() && !catalog.is_administrator).then_some("without an administrator's certificate")
+        (self.to.is_some() && !catalog.meta.is_administrator())
+            .then_some("without an administrator's certificate")
     }
 
     fn options(

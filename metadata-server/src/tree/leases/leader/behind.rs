@@ -3,10 +3,11 @@
 //! The state lacks the holder's newest changes, so not even an error may be derived from it. Requests are therefore checked
 //! by the inodes that they name, and transactions once more by their keys.
 
+use super::deadlines::describe_holder;
 use super::effects::{Effects, Transition};
 use super::queue::Obstacle;
 use super::recall::{Blocked, demand_write_behind, notify, wake_after_proposals};
-use crate::replica::{AnyReplica, Handover, Next, confirm};
+use crate::replica::{AnyReplica, Handover, Kind, Next, confirm};
 use crate::state::{Dentry, StoreError, View, Writes, key, load};
 use crate::tree::leases::prep::batch::{creator, holder, holders};
 use crate::tree::{Context, Flow, Step};
@@ -14,6 +15,7 @@ use protocol::call::Notice;
 use protocol::lease::{Fetch, Parts};
 use protocol::meta::{MetaError, ReadOp, WriteOp};
 use protocol::{EntryName, InodeId, SessionId};
+use std::collections::BTreeSet;
 
 /// Most mounts in one reply.
 const NAMED_MAX: usize = 16;
@@ -221,14 +223,16 @@ pub(super) fn recall_write_behind(cx: &mut Context<'_>, inode: InodeId, session:
     MetaError::Busy
 }
 
-/// Recalls every write-behind lease, and grants none for a while. `true` once no mount has deferred anything.
-pub(crate) fn end_write_behind(cx: &mut Context<'_>) -> Result<bool, MetaError> {
+/// Recalls the write-behind leases of all live sessions, and grants none for a while. *Busy* until they are back. Returns
+/// the stale sessions that keep theirs.
+pub(crate) fn end_write_behind(cx: &mut Context<'_>) -> Result<BTreeSet<SessionId>, MetaError> {
     cx.leases.pause_write_behind_until(cx.now.ms + PAUSE_MS);
     let machine = &cx.replica.machine;
     let all = holders(&machine.committed()).and_then(|old| Ok([old, holders(&machine.proposed())?].concat()));
-    let all = std::collections::BTreeSet::from_iter(cx.replica.stored(all)?);
-    all.iter().for_each(|session| demand_write_behind(cx, *session, None));
-    Ok(all.is_empty())
+    let (stale, live): (BTreeSet<_>, BTreeSet<_>) =
+        cx.replica.stored(all)?.into_iter().partition(|session| cx.mounts.is_stale(*session));
+    live.iter().for_each(|session| demand_write_behind(cx, *session, None));
+    if live.is_empty() { Ok(stale) } else { Err(MetaError::Busy) }
 }
 
 /// A stale session is not asked: that would end it.
@@ -248,12 +252,17 @@ pub(crate) fn recall_deferred_work(
     Ok(mounts)
 }
 
-/// A backup begins once this server is known to lead, and no mount has deferred anything.
+/// A backup begins once this server is known to lead, and only silent mounts have deferred anything.
 pub(crate) fn begin_backup(cx: &Context<'_>) -> Flow {
     // Scheduled backups of an outdated state would push the newer ones out.
     cx.replica.check_current()?;
-    confirm(Step::then(|cx| match end_write_behind(cx)? {
-        true => Ok(Next::HandOver(Handover::Backup(cx.replica.revision()))),
-        false => Err(MetaError::Busy),
+    confirm(Step::then(|cx| {
+        for session in end_write_behind(cx)?.into_iter().take(NAMED_MAX) {
+            let Some(mount) = describe_holder(cx, session) else { continue };
+            let text =
+                format!("{mount} is silent; a backup or check of the metadata lacks what it has not sent");
+            cx.replica.notes.add(cx.now.wall.seconds, Kind::Mount, &text);
+        }
+        Ok(Next::HandOver(Handover::Backup(cx.replica.revision())))
     }))
 }

@@ -203,7 +203,7 @@ fn is_evictable(cx: &Context<'_>, holder: SessionId) -> bool {
     grace(&cx.replica.machine.proposed(), holder).is_ok_and(|grace| grace.is_some())
 }
 
-fn describe_holder(cx: &Context<'_>, holder: SessionId) -> Option<String> {
+pub(super) fn describe_holder(cx: &Context<'_>, holder: SessionId) -> Option<String> {
     let ClientInfo { host, mountpoint, .. } = &cx.replica.clocks.get(&holder)?.session.info;
     Some(format!("the mount {} on host {} (session {holder})", escape(mountpoint), escape(host)))
 }

@@ -37,7 +37,7 @@ impl Paused {
     }
 }
 
-/// The leases that a request cannot do with.
+/// The leases that a request cannot do with. Only `All` includes those of stale sessions, which end when they are asked.
 #[derive(Clone, Copy)]
 pub(crate) enum Deferrals {
     /// Write-behind leases in committed state.
@@ -64,7 +64,11 @@ pub(crate) fn recall_below(cx: &mut Context<'_>, top: InodeId, which: Deferrals)
     };
     let found =
         if let Deferrals::All = which { find(&machine.proposed()) } else { find(&machine.committed()) };
-    let (sessions, files) = cx.replica.stored(found)?;
+    let (mut sessions, mut files) = cx.replica.stored(found)?;
+    if !matches!(which, Deferrals::All) {
+        sessions.retain(|session| !cx.mounts.is_stale(*session));
+        files.retain(|(session, _)| !cx.mounts.is_stale(*session));
+    }
     if sessions.is_empty() && files.is_empty() {
         cx.leases.paused.0.remove(&top);
         return Ok(());

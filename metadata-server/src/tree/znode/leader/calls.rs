@@ -5,7 +5,7 @@ use super::host::ZnodeHost;
 use crate::replica::{ClientId, Message, Next, Wait};
 use crate::state::PrepError;
 use crate::tree::guard::{Guard, Verdict};
-use crate::tree::leases::{self, Subjects};
+use crate::tree::leases::{self, Deferrals, Subjects};
 use crate::tree::pipeline::{self, Attempt, Ending, Growth, Numbered, Operation, Sender, Waiting};
 use crate::tree::znode::log::event_page;
 use crate::tree::znode::prep::export::change_export;
@@ -151,8 +151,10 @@ impl Operation for export::Step {
 
     fn admit(&mut self, cx: &mut Context<'_>, _: Sender) -> Result<(), MetaError> {
         // Changes that a mount has acknowledged below the directory might break the export's rules.
-        if matches!(self, Self::Begin(_)) && !leases::end_write_behind(cx)? {
-            return Err(MetaError::Busy);
+        if let Self::Begin(directory) = *self
+            && !leases::end_write_behind(cx)?.is_empty()
+        {
+            leases::recall_below(cx, directory, Deferrals::All)?;
         }
         Ok(())
     }
