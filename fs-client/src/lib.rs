@@ -25,6 +25,7 @@ pub mod client;
 mod connection;
 mod core;
 pub mod data;
+pub mod durable;
 mod early_mount;
 mod engine;
 pub mod exclusive;

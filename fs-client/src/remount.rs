@@ -62,8 +62,10 @@ pub fn remount(mountpoint: &Path, options: &OptionList<'_>) -> Result<Vec<String
     let (before, after) = (FlagChanges::default().applied_to(&current), remainder.flags.applied_to(&current));
     replace_flags(&mountpoint, after)?;
     if after & libc::MS_RDONLY != 0 {
-        if let Err(error) = std::fs::read(mountpoint.join(".zabfs/sync")) {
-            return Err(RemountError::Sync(mountpoint, error));
+        match crate::durable::make_durable(&mountpoint, false) {
+            Ok(None) => {}
+            Ok(Some(losses)) => return Err(RemountError::Sync(mountpoint, io::Error::other(losses))),
+            Err(error) => return Err(RemountError::Sync(mountpoint, error)),
         }
     } else if before & libc::MS_RDONLY != 0
         && rustix::fs::removexattr(&mountpoint, WRITE_PROBE) == Err(rustix::io::Errno::ROFS)

@@ -8,7 +8,7 @@ import subprocess
 
 from endings import mounted
 from outages import zabfs
-from scenario import expect, main, named_lock
+from scenario import expect, main, named_lock, outcome
 
 SETUP, ENTER = 425, 426
 OPENAT, READ, WRITE = 18, 22, 23
@@ -113,6 +113,30 @@ def positions_are_right_or_reported(a, b, command):
 
 def positions_are_right(a, _):
     expect(keeps_positions(a / "file"), True, "right positions")
+
+
+def a_failed_write_cuts_nothing(a, b, command):
+    expect(zabfs(command, "quota", "set", a, "--bytes", "3M").returncode, 0, "the status of quota set")
+    ring, line = Ring(), b"synced elsewhere\n"
+    for flags in (os.O_APPEND, os.O_APPEND | os.O_RDWR, os.O_APPEND | os.O_DIRECT):
+        # The second size takes several requests, of which the first succeed.
+        for taken, size in ((3 << 20) - 8192, 200_000), (0, 5 << 20):
+            (b / "ballast").write_bytes(bytes(taken))
+            (b / "log").write_bytes(b"first\n")
+            fd = os.open(a / "log", os.O_CREAT | flags | (0 if flags & os.O_RDWR else os.O_WRONLY))
+            with open(b / "log", "ab", buffering=0) as other:
+                other.write(line * 100)
+                os.fsync(other.fileno())
+            result = ring.call(WRITE, fd, ctypes.create_string_buffer(size))
+            expect(result < size, True, f"whether a write of {size} bytes with flags {flags:#o} fails")
+            expect((b / "log").read_bytes().count(line), 100, f"lines after that write, which gave {result}")
+            os.close(fd)
+            (b / "log").unlink()
+    (a / "own").write_bytes(bytes(3 << 20))
+    with open(a / "own", "ab", buffering=0) as file:
+        expect(outcome(file.write, b"more"), "EDQUOT", "a write beyond the quota")
+        expect(ctypes.CDLL(None).ftruncate(file.fileno(), ctypes.c_long(10)), 0, "a program's truncation after it")
+    expect((b / "own").stat().st_size, 10, "the size")
 
 
 NODE = """

@@ -3,11 +3,11 @@
 use super::Mounted;
 use anyhow::{Context as _, bail};
 use clap::Args;
+use fs_client::durable::make_durable;
 use fs_client::fuse::Unmount;
-use fs_client::fuse::mount::{SYNC_PATIENCE, SYNC_XATTR, unmount};
+use fs_client::fuse::mount::{SYNC_PATIENCE, unmount};
 use fs_client::fuse::watchdog::abort_if_dead;
 use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
 use std::ffi::CString;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -35,7 +35,14 @@ impl UmountCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let mount = Mounted::at(&self.mountpoint)?;
         let shown = mount.path.display();
-        let is_live = !abort_if_dead(&mount.path) && !self.lazy && sync(&mount)?;
+        let mut has_losses = false;
+        let mut report = |losses: Option<String>| {
+            for loss in losses.iter().flat_map(|losses| losses.lines()) {
+                eprintln!("zabfs: lost: {loss}");
+                has_losses = true;
+            }
+        };
+        let is_live = !abort_if_dead(&mount.path) && !self.lazy && sync(&mount, &mut report)?;
         let copy = is_live.then(|| copy_of(&mount.path)).flatten();
         let _keeper = (!is_live).then(|| keep_elsewhere(&mount.path));
         match unmount(&mount.path, if is_live { Unmount::IfIdle } else { Unmount::Detach }) {
@@ -48,16 +55,19 @@ impl UmountCommand {
         if let Some(copy) = copy {
             // Programs may have written between the sync and the unmount.
             let is_part = mount.is_part;
-            let sync = move || sync_at(format!("/proc/self/fd/{}", copy.as_raw_fd()).as_ref(), is_part);
+            let sync = move || make_durable(format!("/proc/self/fd/{}", copy.as_raw_fd()).as_ref(), is_part);
             let late = || format!("{shown} is unmounted, but its last writes could not be made durable");
-            mount.ask(SYNC_PATIENCE, sync).with_context(late)?;
+            report(mount.ask(SYNC_PATIENCE, sync).with_context(late)?);
+        }
+        if has_losses {
+            bail!("{shown} is unmounted, but writes were lost, and no program was told");
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
-/// `false` if the mount is dead, or still waits for its cluster.
-fn sync(mount: &Mounted) -> anyhow::Result<bool> {
+/// `false` if the mount is dead, or still waits for its cluster. `report` gets the losses of which no program has heard.
+fn sync(mount: &Mounted, report: impl FnOnce(Option<String>)) -> anyhow::Result<bool> {
     // So the root of a mount looks that has never reached its cluster.
     let (path, is_placeholder) =
         (mount.path.clone(), |root: std::fs::Metadata| (root.nlink(), root.ctime()) == (1, 0));
@@ -67,8 +77,11 @@ fn sync(mount: &Mounted) -> anyhow::Result<bool> {
         return Ok(false);
     }
     let (path, is_part) = (mount.path.clone(), mount.is_part);
-    match mount.ask(SYNC_PATIENCE, move || sync_at(&path, is_part)) {
-        Ok(()) => Ok(true),
+    match mount.ask(SYNC_PATIENCE, move || make_durable(&path, is_part)) {
+        Ok(losses) => {
+            report(losses);
+            Ok(true)
+        }
         Err(error)
             if error.raw_os_error() == Some(libc::ESTALE)
                 && crate::tree_command::path::is_in_snapshot(&mount.path) =>
@@ -84,20 +97,6 @@ fn sync(mount: &Mounted) -> anyhow::Result<bool> {
                 mount.path.display()
             )
         }
-    }
-}
-
-/// Returns when everything is durable that was written through the mount whose root is at `path`.
-fn sync_at(path: &Path, is_part: bool) -> io::Result<()> {
-    if !is_part {
-        return std::fs::read(path.join(".zabfs/sync")).map(drop);
-    }
-    match rustix::fs::getxattr(path, SYNC_XATTR, &mut [0_u8; 0]) {
-        Ok(_) => Ok(()),
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => Err(io::Error::other(
-            "its mount process is older than 0.1.4, and cannot sync through a bind mount",
-        )),
-        Err(errno) => Err(errno.into()),
     }
 }
 

@@ -12,6 +12,7 @@
 //! | [`removers`] | which removals belong together, for the trash | `fs`, `client` |
 //! | [`unleased`] | names that the kernel may use although no lease covers them | `fs::kernel::names` |
 //! | [`write_buffers`] | writes that have returned and are not sent | `engine::files::buffering` |
+//! | [`write_calls`] | whether a truncation is the kernel's, after a failed write | `fs::kernel::failed_writes` |
 //! | [`write_lease`] | one file's write lease, and the commits deferred under it | `engine::files::leasing` |
 
 pub(crate) mod behind;
@@ -24,4 +25,5 @@ pub(crate) mod prefetch;
 pub(crate) mod removers;
 pub(crate) mod unleased;
 pub(crate) mod write_buffers;
+pub(crate) mod write_calls;
 pub(crate) mod write_lease;

@@ -27,7 +27,7 @@ pub(crate) mod testing;
 
 pub(crate) use approval::{Approval, rechecking};
 pub(crate) use contents::{Allocation, Caching, Contents, CopyRange, Position, Write};
-pub(crate) use files::{Files, Lost, OpenFile, OpenMode};
+pub(crate) use files::{Files, Lost, OpenFile, OpenMode, Unheard};
 pub(crate) use locks::{LockClass, Locks, RELEASE_TIMEOUT, Release};
 pub(crate) use namespace::{Listing, Namespace, NewInode, Rename};
 pub(crate) use observer::Observer;

@@ -1,8 +1,10 @@
 //! Attributes of inodes and of the whole file system.
 
+use super::handles::FileHandle;
 use super::kernel::pages::Flush;
 use super::kernel::permissions::{Need, Right};
 use super::{Answer, ROOT_NODE, UNCACHED, ZabFs};
+use crate::core::write_calls::Verdict;
 use crate::fuse::operation::{SetAttr, TimeOrNow};
 use crate::fuse::reply::Statfs;
 use crate::fuse::{Interrupt, Reply, RequestHeader};
@@ -120,6 +122,12 @@ impl ZabFs {
         let file = change.handle.and_then(|number| self.handles.file(number).ok());
         let open = file.as_ref().map(|file| &*file.open);
         open.map_or(Ok(()), |open| open.check_change())?;
+        if let Some((file, size)) = file.as_ref().zip(change.size)
+            && let Some(attr) = self.check_truncation(request, file, size).await?
+        {
+            self.sizes().note_size(node, attr.size);
+            return Ok(Reply::Attributes(attr, UNCACHED));
+        }
         let (size, pages) = (change.size, self.pages.find(self.inode(node)));
         let is_own_call = pages.as_ref().is_some_and(|pages| pages.mtime.is_own_call(request, &change));
         let _truncating = size.map(|_| self.pages.truncations.begin(node, request.pid));
@@ -149,6 +157,28 @@ impl ZabFs {
         pages.iter().for_each(|pages| pages.mtime.note_set(&attr, is_own_call));
         // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))
+    }
+
+    /// `EINTR` if a truncation to `size` may be [the kernel's](crate::core::write_calls), and would do harm. The file's
+    /// attributes if it is to be skipped.
+    async fn check_truncation(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        file: &FileHandle,
+        size: u64,
+    ) -> Result<Option<Attr>, Errno> {
+        let call = file.write_call.replace(file.write_call.get().truncated());
+        if !call.may_cause(request.pid, size) {
+            return Ok(None);
+        }
+        let believed = self.bounds(request.node).map_or(0..=u64::MAX, |bounds| bounds.sizes());
+        self.outlast_changes(request.node).await;
+        let attr = Box::pin(self.attr(request.node)).await?;
+        match call.judge(size, attr.size, &believed) {
+            Verdict::Obey => Ok(None),
+            Verdict::Skip => Ok(Some(attr)),
+            Verdict::Refuse => Err(Errno::EINTR),
+        }
     }
 
     /// Has the kernel write back what programs changed through mappings: later that would get a later time than the one that is

@@ -2,6 +2,7 @@
 
 use super::kernel::fence::LostHandles;
 use super::kernel::pages::FilePages;
+use crate::core::write_calls::WriteCall;
 use crate::engine::{Listing, Lost, OpenFile};
 use crate::special::SpecialHandle;
 use protocol::{Errno, InodeId};
@@ -36,6 +37,7 @@ pub(crate) struct FileHandle {
     pub(super) saves_position: Cell<bool>,
     /// A WRITE has come through it.
     pub(super) has_written: Cell<bool>,
+    pub(super) write_call: Cell<WriteCall>,
     /// It counts among the file's cached readers.
     is_reader: Cell<bool>,
     /// The mount can see the thread that opened it, and reach the file.
@@ -64,6 +66,7 @@ impl FileHandle {
             reads_pages: Cell::new(false),
             saves_position: Cell::new(false),
             has_written: Cell::new(false),
+            write_call: Cell::default(),
             is_reader: Cell::new(false),
             is_seen: Cell::new(false),
             view_pages: OnceCell::new(),

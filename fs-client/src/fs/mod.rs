@@ -46,8 +46,8 @@ use crate::backoff::Backoff;
 use crate::core::padding::Sizing;
 use crate::core::removers;
 use crate::data::DataClient;
+use crate::durable::{LOSSES_XATTR, SYNC_XATTR};
 use crate::engine::{Caching, Engine, EngineConfig};
-use crate::fuse::mount::SYNC_XATTR;
 use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::MetaClient;
 use crate::mount_options::CacheOptions;
@@ -57,6 +57,7 @@ use bytes::Bytes;
 use contents::Cursor;
 use handles::Handles;
 use kernel::Kernel;
+use kernel::failed_writes::Writing;
 use kernel::fence::{Effect, Fence};
 use kernel::names::{Named, Names};
 use kernel::pages::{ClosedFiles, Flush, PageCache, WriteThrough};
@@ -282,6 +283,20 @@ impl ZabFs {
         interrupt: Interrupt,
     ) -> Answer {
         self.note_call(request, &operation);
+        let writing = Writing::begin(&self.handles, (request.pid, &operation), || self.bounds(request.node));
+        let answer = self.route(request, operation, interrupt.clone()).await;
+        if let Some(mut writing) = writing {
+            writing.is_written = answer.is_ok() && !interrupt.is_abandoned();
+        }
+        answer
+    }
+
+    async fn route(
+        self: Rc<Self>,
+        request: RequestHeader,
+        operation: Operation,
+        interrupt: Interrupt,
+    ) -> Answer {
         let is_direct_read = matches!(operation, Operation::Read { lock_owner: Some(_), .. });
         let _pinning = is_direct_read.then(|| self.pages.note_direct_read(request.pid));
         if !self.kernel.callers().sees_threads(request.pid) {
@@ -302,6 +317,11 @@ impl ZabFs {
             // It reports a loss only once.
             interrupt.note_effect();
             return Box::pin(self.syncfs()).await.map(|_| Reply::XattrSize(0));
+        }
+        if let Operation::GetXattr { name, size } = &operation
+            && name == LOSSES_XATTR.as_bytes()
+        {
+            return xattrs::sized(Box::pin(self.unheard_losses(request)).await?, *size);
         }
         if let Some(node) = kernel::reach::privately_named(request, &operation) {
             return Box::pin(self.look_up_private(node)).await;

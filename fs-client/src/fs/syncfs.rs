@@ -2,9 +2,11 @@
 
 use super::{Answer, ZabFs};
 use crate::callers::progress::{self, Intent};
+use crate::durable::LOSSES_BYTES_MAX;
+use crate::engine::Unheard;
 use crate::fuse::{Reply, RequestHeader};
 use protocol::Errno;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
@@ -12,6 +14,8 @@ use tokio::time::timeout;
 
 /// How long the kernel's requests wait for servers. Every `sync` of the machine shares that wait.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Most files that a report of losses names.
+const NAMED_MAX: usize = 8;
 
 /// How many of the engine's losses each audience has heard of.
 #[derive(Default)]
@@ -20,6 +24,8 @@ pub(super) struct Reported {
     reader: Cell<u64>,
     /// Callers of syncfs(2).
     kernel: Cell<u64>,
+    /// What only the last failed read of `.zabfs/sync` has reported.
+    unheard: RefCell<Unheard>,
 }
 
 impl ZabFs {
@@ -30,8 +36,36 @@ impl ZabFs {
         let losses = self.engine.files.losses();
         let has_lost_some = self.state.reported.reader.replace(losses) != losses;
         self.fence.removals.allow();
+        if has_lost_some || synced.is_err() {
+            self.state.reported.unheard.replace(self.engine.files.hear_losses());
+        }
         synced?;
         if has_lost_some { Err(Errno::EIO) } else { Ok(Reply::Done) }
+    }
+
+    /// The value of [`LOSSES_XATTR`](crate::durable::LOSSES_XATTR). Files that are gone have lost nothing.
+    pub(super) async fn unheard_losses(&self, request: RequestHeader) -> Result<Vec<u8>, Errno> {
+        const LOGGED: &str = "see the mount's log";
+        if request.uid != 0 && request.uid != rustix::process::geteuid().as_raw() {
+            return Err(Errno::EACCES);
+        }
+        let (unheard, mut lines) = (self.state.reported.unheard.borrow().clone(), Vec::new());
+        let mut has_more = unheard.contains_key(&None);
+        for (inode, refusal) in unheard.into_iter().filter_map(|(inode, refusal)| Some((inode?, refusal))) {
+            match self.engine.namespace.attr(inode).await {
+                Err(Errno::ENOENT) => continue,
+                Ok(attr) if attr.nlink == 0 => continue,
+                _ if lines.len() == NAMED_MAX => {
+                    has_more = true;
+                    break;
+                }
+                _ => {}
+            }
+            let cause = refusal.map_or(LOGGED.to_owned(), |errno| errno.to_string());
+            lines.push(format!("{}: {cause}\n", self.meta.describe(inode).await));
+        }
+        lines.extend(has_more.then(|| format!("other writes: {LOGGED}\n")));
+        Ok(lines.concat().bytes().take(LOSSES_BYTES_MAX).collect())
     }
 
     /// SYNCFS of a thread.
@@ -44,6 +78,7 @@ impl ZabFs {
         // sync(2) returns no error, so it must not use one up.
         if self.settled_intent(request).await != Intent::SyncAll {
             self.state.reported.kernel.set(losses);
+            self.engine.files.hear_losses();
         }
         Err(Errno::EIO)
     }

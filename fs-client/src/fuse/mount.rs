@@ -23,8 +23,6 @@ pub const FILE_SYSTEM_TYPE: &str = "fuse.zabfs";
 pub const BLOCK_FILE_SYSTEM_TYPE: &str = "fuseblk.zabfs";
 /// How long `sync`, `syncfs` and `umount` wait for servers.
 pub const SYNC_PATIENCE: Duration = crate::fs::SYNC_PATIENCE;
-/// An extended attribute of every node, for bind mounts that have no `.zabfs`. Asking for its size is like reading `.zabfs/sync`.
-pub const SYNC_XATTR: &str = "system.zabfs.sync";
 /// The helper through which ordinary users mount.
 pub const FUSERMOUNT: &str = "fusermount3";
 /// Where fusectl shows the connections.

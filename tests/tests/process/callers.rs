@@ -11,6 +11,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("callers::a_rename_succeeds_once_and_its_target_is_usable", (120, 600), renames),
     ("callers::after_eintr_nothing_has_happened", (90, 90), signals),
     ("callers::io_uring_keeps_its_positions_or_the_mount_says_so", (60, 60), positions),
+    ("callers::a_failed_write_of_io_uring_cuts_nothing", (60, 60), failed_writes),
     ("callers::everyday_patterns_stay_within_their_budgets", (600, 900), budgets),
     ("callers::the_only_user_of_a_file_reads_it_from_memory", (120, 120), blocks),
     ("callers::with_write_through_writers_use_the_page_cache", (120, 900), write_through),
@@ -37,6 +38,11 @@ fn positions(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
     print!("{}", stage.play_in("uring", "uring", "positions_are_right_or_reported", &[&command(&stage)?])?);
     Ok(())
+}
+
+fn failed_writes(scene: &Scene) -> anyhow::Result<()> {
+    let stage = stage(scene, "rw")?;
+    stage.play("uring", "a_failed_write_cuts_nothing", &[&command(&stage)?])
 }
 
 fn budgets(scene: &Scene) -> anyhow::Result<()> {

@@ -18,6 +18,7 @@ pub(crate) const TESTS: &[Row] = &[
     ("deferral::a_read_sees_the_buffered_writes_of_its_mount_in_their_order", (60, 60), ordered_writes),
     ("deferral::changes_return_at_once_and_every_reader_sees_them", (120, 120), visible),
     ("deferral::a_lack_of_space_is_reported_late_but_never_lost", (90, 90), no_space),
+    ("deferral::refused_writes_leave_no_gap", (90, 90), no_gap),
     ("deferral::a_lost_session_reports_what_it_dropped", (90, 90), lost_session),
     ("deferral::a_killed_mount_leaves_a_prefix_with_every_fsync", (180, 1500), kills),
 ];
@@ -52,17 +53,29 @@ fn ensure_logged(cluster: &Cluster, path: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn no_space(scene: &Scene) -> anyhow::Result<()> {
+/// A small cluster with some data, a full mount and a strict one.
+fn fillable(scene: &Scene) -> anyhow::Result<Stage> {
     let settings = Settings { capacity: Some(400 << 20), ..Settings::default() };
     let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, settings, ..Options::default() })?;
     let mounts =
         [scene.mount_with(&cluster, "a", "cache=full,session_timeout=60")?, scene.mount(&cluster, "b")?];
     fs::write(mounts[1].join("ballast"), bytes(1, 12 << 20))?;
     fs::write(mounts[1].join("probe"), b"")?;
-    let data_server = cluster.find(&Target::Server(Server::data(1)))?.1.pid().to_string();
+    Ok(Stage { cluster, mounts })
+}
+
+fn no_gap(scene: &Scene) -> anyhow::Result<()> {
+    let stage = fillable(scene)?;
+    let data_server = stage.pid(&Target::Server(Server::data(1)))?;
+    let arguments = [&stage.first_mount()?[..], &data_server, &crate::outages::command(&stage)?];
+    stage.play("full_disks", "refused_writes_leave_no_gap_and_hold_up_no_unmount", &arguments)
+}
+
+fn no_space(scene: &Scene) -> anyhow::Result<()> {
+    let stage = fillable(scene)?;
+    let data_server = stage.pid(&Target::Server(Server::data(1)))?;
     let (binary, dir) =
-        (programs::zabfs_binary()?.display().to_string(), cluster.layout().dir().display().to_string());
-    let stage = Stage { cluster, mounts };
+        (programs::zabfs_binary()?.display().to_string(), stage.cluster.layout().dir().display().to_string());
     stage.play_in(
         "late",
         "deferral",

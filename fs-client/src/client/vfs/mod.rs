@@ -168,6 +168,7 @@ impl<'a> Call<'a> {
         Box::pin(async move {
             let synced = self.vfs.engine.files.sync_all().await;
             let losses = self.vfs.engine.files.losses();
+            self.vfs.engine.files.hear_losses();
             if self.vfs.reported.replace(losses) == losses { synced } else { Err(Errno::EIO) }
         })
     }

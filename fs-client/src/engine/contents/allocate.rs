@@ -103,7 +103,8 @@ impl Contents {
         keeps_set_id: impl FnOnce() -> bool,
     ) -> Result<(), Errno> {
         let node = &file.node;
-        self.files.drain(node.inode).await;
+        let size = if allocation.extend { offset.saturating_add(length) } else { 0 };
+        self.files.drain_before_extending(file, size).await?;
         self.check_change(file, false).await?;
         let end = offset.checked_add(length).filter(|end| *end <= i64::MAX as u64).ok_or(Errno::EFBIG)?;
         if !allocation.zero {
@@ -133,7 +134,7 @@ impl Contents {
         if size > i64::MAX as u64 {
             return Err(Errno::EFBIG);
         }
-        self.files.drain(file.inode()).await;
+        self.files.drain_before_extending(file, size).await?;
         self.check_change(file, false).await?;
         self.extend(&file.node, size, change.generation).await
     }

@@ -157,7 +157,7 @@ impl Contents {
 
     async fn copy_hole(self: &Rc<Self>, copy: &mut Copying<'_>, end: u64) -> Result<(), Errno> {
         let (node, destination) = (&copy.asked.target.node, copy.destination(end));
-        self.files.drain(node.inode).await;
+        self.files.drain_before_extending(copy.asked.target, destination.end).await?;
         copy.asked.target.dirty.set(true);
         self.zero(copy.change, node, destination.clone()).await?;
         self.extend(node, destination.end, copy.change.generation).await?;

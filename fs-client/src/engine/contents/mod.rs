@@ -118,7 +118,7 @@ impl Contents {
     ) -> Result<(), Errno> {
         let Write { position, data, kill_privileges, may_buffer } = write;
         self.check_change(file, position == Position::End).await?;
-        if may_buffer && self.files.buffer(&file.node, (position, &data), change.generation).await? {
+        if may_buffer && self.files.buffer(file, (position, &data), change.generation).await? {
             file.dirty.set(true);
             return Ok(());
         }
@@ -140,7 +140,8 @@ impl Contents {
 
     /// Writes behind whatever the file has buffered.
     async fn write_through(self: &Rc<Self>, file: &OpenFile, mut job: Job) -> Result<(), Errno> {
-        self.files.drain(file.inode()).await;
+        let start = if job.range.append { Position::End } else { Position::At(job.range.offset) };
+        self.files.drain_before_writing(file, start).await?;
         let written = self.write_node(&file.node, &mut job).await;
         file.dirty.update(|dirty| dirty || job.reached_chunks);
         written

@@ -151,3 +151,36 @@ fn lost_writes_are_told_to_every_file_that_has_some() {
         assert_eq!([sync(&writer).await, sync(&writer).await], [Err(Errno::EIO), Ok(())], "said once");
     });
 }
+
+#[test]
+fn no_write_lands_behind_buffered_ones_that_were_refused() {
+    run(async {
+        let engine = engine(&setup().await);
+        let open = |inode| open_held(&engine, chunk_view(inode, 4096, 1));
+        let write = async |file: &OpenFile| engine.files.drain_before_writing(file, Position::At(8192)).await;
+        let (first, second, unrelated) = (open(INODE), open(INODE), open(INODE + 1));
+        engine.files.lose_buffered(InodeId(INODE), Errno::ENOSPC);
+        assert_eq!(write(&unrelated).await, Ok(()));
+        assert_eq!(write(&open(INODE)).await, Err(Errno::ENOSPC), "nobody has heard of the loss");
+        assert_eq!(write(&open(INODE)).await, Ok(()), "that has reported it");
+        assert_eq!(write(&first).await, Err(Errno::ENOSPC), "each writer is told");
+        assert_eq!(engine.files.sync(&second).await, Err(Errno::ENOSPC));
+        assert_eq!(write(&second).await, Ok(()));
+    });
+}
+
+#[test]
+fn a_loss_is_unheard_until_a_call_has_failed_for_it() {
+    run(async {
+        let engine = engine(&setup().await);
+        let [closed, synced, idle] =
+            [0, 1, 2].map(|step| open_held(&engine, chunk_view(INODE + step, 4096, 1)));
+        for file in [&closed, &synced, &idle] {
+            engine.files.lose_buffered(file.inode(), Errno::ENOSPC);
+        }
+        engine.files.note_losses([]);
+        assert!(engine.files.flush(&closed).await.is_err() && engine.files.sync(&synced).await.is_err());
+        let unheard = [(None, None), (Some(idle.inode()), Some(Errno::ENOSPC))];
+        assert_eq!([engine.files.hear_losses(), engine.files.hear_losses()], [unheard.into(), [].into()]);
+    });
+}

@@ -4,6 +4,7 @@
 //! write path.
 //! Whatever reads the file, changes it in another way or gives it a name drains it first.
 
+use super::gaps::Gap;
 use super::{Files, Node, OpenFile};
 use crate::core::behind::Staged;
 use crate::core::write_buffers::Runs;
@@ -70,10 +71,11 @@ impl Files {
     /// Buffers a write, if a lease and the free space allow that.
     pub(in crate::engine) async fn buffer(
         self: &Rc<Self>,
-        node: &Node,
+        file: &OpenFile,
         (position, data): (Position, &Bytes),
         generation: u64,
     ) -> Result<bool, Errno> {
+        let node = &file.node;
         let (inode, length, buffers) = (node.inode, data.len() as u64, || self.buffers.borrow());
         if !self.meta.writes_behind() || data.is_empty() || buffers().is_paused(os::boottime()) {
             return Ok(false);
@@ -90,6 +92,7 @@ impl Files {
         while has_room()
             && let Some(size) = self.meta.may_buffer(generation, inode, place).await?
             && node.resizes.get() == 0
+            && !self.has_gap(file)
             && has_room()
         {
             let size = self.size(inode, size);
@@ -194,7 +197,8 @@ impl Files {
         if file.may_write() {
             self.drain(file.inode()).await;
         }
-        file.late_error.get().or(file.lost_bytes.get().then_some(Errno::EIO)).map_or(Ok(()), Err)
+        let error = file.late_error.get().or(file.lost_bytes.get().then_some(Errno::EIO));
+        error.inspect(|_| self.ledger.borrow_mut().hear(file.inode())).map_or(Ok(()), Err)
     }
 
     /// Whether [`drain_before_naming`](Self::drain_before_naming) can have anything to do.
@@ -283,15 +287,20 @@ impl Files {
     /// Tells the handles that may write, or else the file's next sync.
     fn fail_round(&self, inode: InodeId, errno: Errno) {
         self.buffers.borrow_mut().fail_round(os::boottime(), inode);
-        self.note_losses([inode]);
-        for file in self.open_files(|file| file.inode() == inode && file.may_write()) {
-            file.late_error.set(Some(errno));
-        }
+        self.lose_buffered(inode, errno);
         let meta = self.meta.clone();
         spawn_local(async move {
             let path = meta.describe(inode).await;
-            tracing::error!("buffered writes to {path} failed: {errno}; close and fsync say so");
+            tracing::error!("buffered writes to {path} failed: {errno}; write, close and fsync say so");
         });
+    }
+
+    pub(in crate::engine) fn lose_buffered(&self, inode: InodeId, errno: Errno) {
+        self.ledger.borrow_mut().note_refusal(inode, errno);
+        for file in self.open_files(|file| file.inode() == inode && file.may_write()) {
+            file.late_error.set(Some(errno));
+            file.gap.set(Some(Gap::Untold(errno)));
+        }
     }
 
     /// The session is lost.

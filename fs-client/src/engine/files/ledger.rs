@@ -1,13 +1,17 @@
 //! Which files have writes that are not durable, and which have lost some without a sync having said so. Pure.
 
 use crate::weak_table::InodeTable;
-use protocol::InodeId;
+use protocol::{Errno, InodeId};
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// Of more files the one with the smallest number is forgotten: if it is closed and its bytes are lost, no sync of it fails.
 const FILES_MAX: usize = 65_536;
+
+/// The inodes with losses of which no program has heard, each with the error if its buffered writes were refused. `None`
+/// stands for losses of no particular inode.
+pub(crate) type Unheard = BTreeMap<Option<InodeId>, Option<Errno>>;
 
 #[derive(Default)]
 pub(super) struct Ledger {
@@ -15,6 +19,7 @@ pub(super) struct Ledger {
     unsynced: BTreeSet<InodeId>,
     /// Inodes whose next sync fails.
     unreported: BTreeSet<InodeId>,
+    unheard: Unheard,
     /// How often anything was lost.
     losses: u64,
     /// The data client's count of losses when the files were last told.
@@ -63,7 +68,35 @@ impl Ledger {
     /// The next sync of each of these inodes fails.
     pub(super) fn note_loss(&mut self, inodes: impl IntoIterator<Item = InodeId>) {
         self.losses += 1;
-        inodes.into_iter().for_each(|inode| remember(&mut self.unreported, inode));
+        let mut inodes = inodes.into_iter().peekable();
+        if inodes.peek().is_none() {
+            self.unheard.insert(None, None);
+        }
+        for inode in inodes {
+            remember(&mut self.unreported, inode);
+            let is_full = self.unheard.len() >= FILES_MAX;
+            self.unheard.entry((!is_full).then_some(inode)).or_default();
+        }
+    }
+
+    /// The loss of buffered writes that data servers have refused.
+    pub(super) fn note_refusal(&mut self, inode: InodeId, errno: Errno) {
+        self.note_loss([inode]);
+        self.unheard.entry(Some(inode)).and_modify(|refusal| *refusal = Some(errno));
+    }
+
+    pub(super) fn unheard_refusal(&self, inode: InodeId) -> Option<Errno> {
+        *self.unheard.get(&Some(inode))?
+    }
+
+    /// A call has failed for the inode's loss.
+    pub(super) fn hear(&mut self, inode: InodeId) {
+        self.unheard.remove(&Some(inode));
+    }
+
+    /// A call fails for all losses.
+    pub(super) fn hear_all(&mut self) -> Unheard {
+        std::mem::take(&mut self.unheard)
     }
 
     pub(super) fn has_unreported(&self) -> bool {
@@ -72,6 +105,7 @@ impl Ledger {
 
     /// Whether the inode has a loss to report, which the caller then does.
     pub(super) fn take_loss(&mut self, inode: InodeId) -> bool {
+        self.hear(inode);
         self.unreported.remove(&inode)
     }
 

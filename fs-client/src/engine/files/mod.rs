@@ -5,12 +5,14 @@
 //! | `open_file`, `node` | the state of one handle, and of one inode |
 //! | `leasing` | write leases, and the views that they keep current |
 //! | `buffering` | the tasks that drain the [write buffers](crate::core::write_buffers) |
+//! | `gaps` | refusing writes behind buffered ones that failed |
 //! | `covering` | the leases and the memory of the block cache |
 //! | `sync`, `ledger` | making writes durable, and reporting those that were lost |
 //! | `recovery` | lost sessions, and stopping after deferred work was dropped |
 
 mod buffering;
 mod covering;
+mod gaps;
 mod leasing;
 mod ledger;
 mod node;
@@ -22,6 +24,7 @@ mod sync;
 pub(super) use buffering::{Resizing, RoundWriter};
 pub(super) use leasing::Confirmed;
 pub(super) use ledger::DirectoryErrors;
+pub(crate) use ledger::Unheard;
 pub(super) use node::Node;
 pub(crate) use open_file::{Lost, OpenFile};
 

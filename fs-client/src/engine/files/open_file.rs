@@ -1,6 +1,7 @@
 //! One handle of a regular file.
 
 use super::Node;
+use super::gaps::Gap;
 use protocol::{Errno, InodeId};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -30,6 +31,7 @@ pub(crate) struct OpenFile {
     pub(super) lost_bytes: Cell<bool>,
     /// Why writes failed after they had returned: flushes say so, until a sync has.
     pub(super) late_error: Cell<Option<Errno>>,
+    pub(super) gap: Cell<Option<Gap>>,
     /// Where reads that followed each other began, and where the last one ended.
     sequence: Cell<(u64, u64)>,
 }
@@ -47,6 +49,7 @@ impl OpenFile {
             lost: Cell::new(Lost::Nothing),
             lost_bytes: Cell::new(false),
             late_error: Cell::new(None),
+            gap: Cell::new(None),
             sequence: Cell::default(),
         })
     }

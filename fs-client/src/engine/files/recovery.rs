@@ -132,6 +132,7 @@ impl Files {
         let was_stopped = self.meta.is_stopped();
         if was_stopped {
             self.meta.set_presence(None);
+            self.hear_losses();
         }
         was_stopped
     }

@@ -12,7 +12,7 @@
 //! disks. Once that is a [habit](SyncHabit), the disks are asked when the data servers have the bytes, while the commit is on
 //! its way; the fsync still asks, and finds most of the work done. Nothing is promised by asking early.
 
-use super::{DirectoryErrors, Files, Lost, Node, OpenFile};
+use super::{DirectoryErrors, Files, Lost, Node, OpenFile, Unheard};
 use crate::core::behind::Replacement;
 use crate::data::{ChunkedFile, DataFailure};
 use crate::engine::Change;
@@ -154,6 +154,7 @@ impl Files {
     fn report_losses(&self, file: &OpenFile) -> Result<(), Errno> {
         self.tell_losses();
         let is_unreported = self.ledger.borrow_mut().take_loss(file.inode());
+        file.gap.set(None);
         let has_lost = file.lost_bytes.get() || matches!(file.lost.get(), Lost::Writes | Lost::File);
         file.late_error.take().or((is_unreported || has_lost).then_some(Errno::EIO)).map_or(Ok(()), Err)
     }
@@ -172,6 +173,11 @@ impl Files {
     /// How often writes or changes that had returned were lost.
     pub(crate) fn losses(&self) -> u64 {
         self.ledger.borrow().losses()
+    }
+
+    /// The front end reports all losses. Returns those of which no program has heard before.
+    pub(crate) fn hear_losses(&self) -> Unheard {
+        self.ledger.borrow_mut().hear_all()
     }
 
     /// Counts a loss. The next sync of each of these files fails.

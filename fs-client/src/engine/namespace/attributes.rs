@@ -17,6 +17,9 @@ impl Namespace {
     ) -> Result<Attr, Errno> {
         wanted.mode = wanted.mode.map(|mode| change.allowed_mode(mode));
         file.map_or(Ok(()), OpenFile::check_change)?;
+        if let Some((file, size)) = file.zip(wanted.size) {
+            self.files.drain_before_extending(file, size).await?;
+        }
         // What was overwritten before must not get a later time than what is set now.
         self.files.settle_inode(inode).await;
         let gives_mode = wanted.mode.is_some();

@@ -9,9 +9,11 @@
 //! | `pages` | the page cache: mappings, write-back, sizes |
 //! | `permissions` | the modes and owners that the kernel checks against |
 //! | `fence`, `stop`, `removals` | refusing changes after the loss of a lock, or of deferred work |
+//! | `failed_writes` | the truncation that the kernel makes after a failed write |
 //! | `memory` | `-o memory` |
 
 pub(super) mod cache;
+pub(super) mod failed_writes;
 pub(super) mod fence;
 mod memory;
 pub(super) mod names;

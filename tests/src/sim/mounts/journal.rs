@@ -145,7 +145,7 @@ pub(super) struct Journal {
     durable: usize,
     /// With the first and last state in which each may have been made.
     findings: Vec<(Finding, Finder, usize, usize)>,
-    /// A file whose writes may have met a full data server. Its contents are not compared.
+    /// A file whose writes may have met a full data server. It may have any prefix of them.
     pub(super) spoiled: Option<Tag>,
     /// A file that is being written to data servers, and its mount's refusals before that.
     pub(super) streaming: Option<(Tag, usize)>,
@@ -304,7 +304,8 @@ impl Journal {
         let is_tree = |state: &Snapshot| {
             let is_same = |(tag, (mode, contents)): (&Tag, &(u32, Contents))| {
                 state.files.get(tag).is_some_and(|file| {
-                    file.0 == *mode && (file.1 == *contents || self.spoiled == Some(*tag))
+                    let is_prefix = || contents.words().eq(file.1.words().take(contents.len()));
+                    file.0 == *mode && (file.1 == *contents || (self.spoiled == Some(*tag) && is_prefix()))
                 })
             };
             state.names == tree.names && tree.files.iter().all(is_same)
