@@ -46,7 +46,7 @@ impl<W: Write> Writer<W> {
     }
 
     fn frame(&mut self, frame: &Frame) -> Result<()> {
-        let body = postcard::to_stdvec(frame)?;
+        let body = postcard::to_vec(frame)?;
         ensure!(
             body.len() <= FRAME_BYTES_MAX as usize,
             "a path of {} bytes is too long for a stream",
@@ -147,7 +147,7 @@ impl<R: Read> Reader<R> {
         let (body, checksum) = self.read(length + 4)?.split_at(length as usize);
         let expected = crc32c_append(before, body);
         ensure!(checksum == expected.to_le_bytes(), damaged("a checksum is wrong"));
-        let Ok((frame, [])) = postcard::take_from_bytes(body) else { bail!(damaged("a frame is malformed")) };
+        let Ok(frame) = postcard::from_bytes_exact(body) else { bail!(damaged("a frame is malformed")) };
         self.checksum = expected;
         Ok(frame)
     }

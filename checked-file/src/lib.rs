@@ -20,7 +20,7 @@
 pub mod split;
 
 use protocol::crc32c::crc32c;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
@@ -122,14 +122,14 @@ fn lock(sums: &Mutex<Sums>) -> MutexGuard<'_, Sums> {
 }
 
 impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         match &self.sums {
             Some(sums) => Ok((lock(sums).by_page.len() * PAGE) as u64),
             None => self.file.len(),
         }
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let Some(sums) = &self.sums else { return self.file.read(offset, out) };
         if self.read_checked(sums, offset, out).is_ok() {
             return Ok(());
@@ -137,11 +137,11 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
         // What went wrong on the way from the disk does not go wrong twice.
         self.read_checked(sums, offset, out).map_err(|why| {
             self.is_damaged.store(true, Ordering::Release);
-            damaged(&why)
+            damaged(&why).into()
         })
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let Some(sums) = &self.sums else { return self.file.set_len(len) };
         let pages = pages_in(0, len)?.end;
         self.file.set_len(((pages + pages.div_ceil(GROUP_PAGES)) * PAGE) as u64)?;
@@ -149,7 +149,7 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let blocks = self.sums.as_ref().map(|sums| lock(sums).take_changed());
         for (group, block) in blocks.into_iter().flatten() {
             self.file.write(sums_place(group), &block)?;
@@ -157,7 +157,7 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
         self.file.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let Some(sums) = &self.sums else { return self.file.write(offset, data) };
         if self.is_written(sums, offset, data)? {
             return Ok(());
@@ -171,7 +171,7 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
         Ok(())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 }

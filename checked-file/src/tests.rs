@@ -2,7 +2,7 @@
 
 use super::*;
 use proptest::prelude::*;
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{BackendError, Database, ReadableDatabase, ReadableTable, TableDefinition};
 use std::collections::BTreeMap;
 
 const SECTOR: usize = 512;
@@ -65,28 +65,28 @@ impl Contents {
 }
 
 impl StorageBackend for Memory {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.contents().seen.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let contents = self.contents();
         let range = offset as usize..offset as usize + out.len();
         if contents.bad.is_some_and(|at| range.contains(&at)) {
-            return Err(io::Error::other("a bad sector"));
+            return Err(io::Error::other("a bad sector").into());
         }
         out.copy_from_slice(&contents.seen[range]);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut contents = self.contents();
         contents.take_power()?;
         contents.seen.resize(len as usize, 0);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let contents = &mut *self.contents();
         contents.take_power()?;
         contents.synced.clone_from(&contents.seen);
@@ -94,7 +94,7 @@ impl StorageBackend for Memory {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let (mut contents, offset) = (self.contents(), offset as usize);
         contents.take_power()?;
         contents.writes += 1;

@@ -89,7 +89,7 @@ pub(crate) async fn apply_each(znodes: &Znodes, ops: &[Op]) -> Result<Vec<(usize
 fn batch_length(ops: &[Op], most: usize) -> usize {
     let mut bytes = 0;
     let fitting = ops.iter().take(most).take_while(|op| {
-        bytes += postcard::experimental::serialized_size(op).unwrap_or(BATCH_BYTES);
+        bytes += postcard::serialized_size(op).unwrap_or(BATCH_BYTES);
         bytes <= BATCH_BYTES
     });
     fitting.count().max(1)

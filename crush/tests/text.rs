@@ -214,7 +214,7 @@ proptest! {
     #[test]
     fn no_damaged_serialization_makes_anything_panic(at in any::<prop::sample::Index>(), byte in any::<u8>()) {
         let map = CrushMap::parse_text(MAP).expect("the map is correct");
-        let mut bytes = postcard::to_allocvec(&map).expect("a map serializes");
+        let mut bytes = postcard::to_vec(&map).expect("a map serializes");
         let at = at.index(bytes.len());
         bytes[at] = byte;
         if let Ok(map) = postcard::from_bytes::<CrushMap>(&bytes) {

@@ -44,7 +44,7 @@ fn exported_text_and_serialized_maps_map_the_same() {
         let again = CrushMap::parse_text(&text).unwrap_or_else(|error| panic!("{}: {error}", recorded.name));
         assert_eq!(again.to_text(), text, "{}: exporting twice", recorded.name);
         recorded.check_buckets(&again);
-        let bytes = postcard::to_allocvec(&map).expect("a map serializes");
+        let bytes = postcard::to_vec(&map).expect("a map serializes");
         let decoded: CrushMap = postcard::from_bytes(&bytes).expect("and comes back");
         assert_eq!(decoded, map, "{}", recorded.name);
         for case in recorded.cases().iter().filter(|case| !case["mappings"].is_null()) {

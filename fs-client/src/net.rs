@@ -206,7 +206,7 @@ async fn call<Resp: DeserializeOwned>(
     overtakes: bool,
 ) -> Result<(Resp, Bytes), RpcError> {
     let header =
-        postcard::to_stdvec(request).map_err(|error| RpcError::Unsendable(FrameError::Encode(error)))?;
+        postcard::to_vec(request).map_err(|error| RpcError::Unsendable(FrameError::Encode(error)))?;
     let answer = connection.call(kind, header, payload, overtakes).await;
     let (header, payload) = answer.map_err(RpcError::Disconnected)?;
     Ok((decode_header(&header).map_err(RpcError::Malformed)?, payload))

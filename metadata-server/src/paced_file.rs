@@ -3,7 +3,7 @@
 //! A checkpoint of a large state writes a hundred megabytes of scattered pages. If the kernel got them all before the disk
 //! began, the log's next sync would wait for them, and every transaction with it.
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::cell::Cell;
 use std::fs::{File, OpenOptions};
@@ -46,11 +46,11 @@ impl PacedFile {
 }
 
 impl StorageBackend for PacedFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.file.metadata()?.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let began = Instant::now();
         let cached = preadv2(&self.file, &mut [io::IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT);
         if cached == Ok(out.len()) {
@@ -64,16 +64,16 @@ impl StorageBackend for PacedFile {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.file.set_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.unsynced.store(0, Ordering::Relaxed);
-        self.file.sync_data()
+        Ok(self.file.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.file.write_all_at(data, offset)?;
         let unsynced = self.unsynced.fetch_add(data.len(), Ordering::Relaxed) + data.len();
         if unsynced >= BYTES_BETWEEN_SYNCS { self.sync_data() } else { Ok(()) }

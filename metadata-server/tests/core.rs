@@ -570,7 +570,7 @@ fn objects_that_nobody_can_cut_now_are_passed_by_a_few_at_a_time() {
         deleted: true,
         chunk_size: 0,
     };
-    let purge = Bytes::from(postcard::to_stdvec(&purge).expect("encodes"));
+    let purge = Bytes::from(postcard::to_vec(&purge).expect("encodes"));
     let mut rig = Rig::with((0..FILES).map(|id| (key::purge(InodeId(1_000 + id)), purge.clone())).collect());
     let mut turns = 0;
     while let Some(at) = rig.core.next_deadline().filter(|at| *at < rig.ms + 10) {

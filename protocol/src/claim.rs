@@ -36,6 +36,6 @@ pub enum Step {
 impl Step {
     /// The value for [`CLAIM_XATTR`].
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("encoding into memory does not fail")
+        postcard::to_vec(self).expect("encoding into memory does not fail")
     }
 }

@@ -13,6 +13,7 @@
 //! received packet when one packet holds the whole frame, else copied once into a buffer of the frame's size.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
@@ -31,6 +32,9 @@ pub const PREFIX_BYTES: usize = 8;
 /// small value from pinning the 64 KiB packet it came in.
 const PAYLOAD_COPIED_BYTES_MAX: usize = 2048;
 
+/// Why bytes are not the encoding of a value.
+pub type DecodeError = postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>;
+
 /// Why bytes are no frame, or a message fits none. The peer that sent such a frame is broken or foreign: its
 /// connection is closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,12 +45,12 @@ pub enum FrameError {
     HeaderTooLong { bytes: usize },
     #[error("a frame of {frame} bytes claims a header of {header} bytes, which does not fit into it")]
     HeaderOutsideFrame { frame: usize, header: usize },
-    #[error("a frame header does not decode: {0}")]
-    Header(postcard::Error),
-    #[error("a frame header is followed by {bytes} bytes that belong to nothing")]
-    TrailingBytes { bytes: usize },
-    #[error("a message does not encode: {0}")]
-    Encode(postcard::Error),
+    #[error("a frame header does not decode: {0:?}")]
+    Header(DecodeError),
+    #[error("a message does not encode: {0:?}")]
+    Encode(postcard::SerializerError<Infallible, Infallible>),
+    #[error("a reply names call {id}, which was not made")]
+    Unasked { id: u64 },
     #[error("the stream ended inside a frame, after {bytes} of its bytes")]
     Truncated { bytes: usize },
 }
@@ -67,11 +71,7 @@ impl Frame {
 
 /// Decodes a header; every byte must belong to the message.
 pub fn decode_header<H: DeserializeOwned>(header: &[u8]) -> Result<H, FrameError> {
-    let (value, rest) = postcard::take_from_bytes(header).map_err(FrameError::Header)?;
-    if !rest.is_empty() {
-        return Err(FrameError::TrailingBytes { bytes: rest.len() });
-    }
-    Ok(value)
+    postcard::from_bytes_exact(header).map_err(FrameError::Header)
 }
 
 /// Frames encoded and waiting to be written: small ones share one buffer, large payloads stay the `Bytes` they
@@ -318,18 +318,20 @@ struct Appender<'a>(&'a mut BytesMut);
 
 impl postcard::ser_flavors::Flavor for Appender<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.put_u8(byte);
         Ok(())
     }
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.0.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }

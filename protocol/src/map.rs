@@ -414,7 +414,7 @@ mod tests {
     #[test]
     fn groups_of_before_there_were_interruptions_are_read() {
         let config = PgConfig { version: 5, pg_num: 4, ..PgConfig::default() };
-        let row = postcard::to_stdvec(&config).expect("encodes");
+        let row = postcard::to_vec(&config).expect("encodes");
         assert_eq!(postcard::from_bytes::<PgConfig>(&row[..row.len() - 1]), Ok(config));
     }
 

@@ -40,7 +40,7 @@ impl MapChange {
 
     /// For a [`Notice`](crate::call::Notice).
     pub fn encode(&self) -> Encoded {
-        Encoded(postcard::to_stdvec(self).expect("a map is made of types that always encode").into())
+        Encoded(postcard::to_vec(self).expect("a map is made of types that always encode").into())
     }
 }
 

@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_decoded_name_is_a_legal_name() {
-        let good = postcard::to_stdvec(&EntryName::new("x").expect("legal")).expect("encodes");
+        let good = postcard::to_vec(&EntryName::new("x").expect("legal")).expect("encodes");
         assert!(postcard::from_bytes::<EntryName>(&good).is_ok());
         assert!(postcard::from_bytes::<EntryName>(&[1, b'/']).is_err());
     }

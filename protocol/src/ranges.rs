@@ -48,7 +48,7 @@ impl FileRange {
 
     /// The payload that carries it.
     pub fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self).expect("encoding into memory does not fail").into()
+        postcard::to_vec(self).expect("encoding into memory does not fail").into()
     }
 
     /// Reads a payload.

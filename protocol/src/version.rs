@@ -173,7 +173,7 @@ impl Version {
 
     /// What follows a greeting whose header names [`Self::oldest`]. Version 22 ignores it.
     pub(crate) fn announcement(&self) -> Vec<u8> {
-        postcard::to_stdvec(&(self.newest, &self.release)).expect("a number and a string encode")
+        postcard::to_vec(&(self.newest, &self.release)).expect("a number and a string encode")
     }
 
     /// The inverse. Later versions may append to an announcement.

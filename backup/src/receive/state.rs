@@ -123,7 +123,7 @@ impl Holding {
 }
 
 fn encode(version: u8, record: &impl Serialize) -> Result<Vec<u8>> {
-    let body = postcard::to_stdvec(&(version, record))?;
+    let body = postcard::to_vec(&(version, record))?;
     Ok([&body[..], &crc32c(&body).to_le_bytes()].concat())
 }
 

@@ -139,7 +139,7 @@ impl Reader {
         &'a self,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> Result<impl Iterator<Item = Result<Row<'a>, StorageError>> + use<'a>, StorageError> {
-        let rows = self.heads.range::<&[u8]>(bounds)?;
+        let rows = self.heads.range(bounds)?;
         Ok(rows.map(move |row| row.map(|(key, head)| Row { table: self, key, head })))
     }
 

@@ -112,7 +112,7 @@ impl Spool {
 
     /// After all rows.
     pub(crate) fn keep_object(&mut self, pg: PgId, object: &ListedObject) -> anyhow::Result<()> {
-        self.buckets.push(self.index_of(object.inode, List::Objects), &[&postcard::to_stdvec(&(pg, object))?])
+        self.buckets.push(self.index_of(object.inode, List::Objects), &[&postcard::to_vec(&(pg, object))?])
     }
 
     /// Keeps a share of a directory's totals. After all rows.

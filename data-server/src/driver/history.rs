@@ -13,7 +13,7 @@ pub(super) fn read(store: &Store) -> Result<Mark, StoreError> {
 
 /// The journal keeps its order, so no later write is durable without this one.
 pub(super) fn write(store: &Store, mark: Mark) -> Result<(), StoreError> {
-    let value = postcard::to_stdvec(&mark).expect("four numbers encode").into();
+    let value = postcard::to_vec(&mark).expect("four numbers encode").into();
     store
         .submit(&Transaction { ops: vec![Op::PutMeta { key: KEY.to_vec(), value }], use_reserve: true })
         .map(drop)

@@ -83,7 +83,7 @@ impl Driver {
         super::stripes::warm_records(self, group.pg, Some(first), crate::pg::SURVEYED_MAX).await;
         let mut stored = Err(self.not_primary(group.pg));
         self.step(group.pg, |replica, cx| stored = replica.survey(cx, group.pg_num, &range));
-        let encoded = Bytes::from(postcard::to_stdvec(&stored?).expect("encoding into memory does not fail"));
+        let encoded = Bytes::from(postcard::to_vec(&stored?).expect("encoding into memory does not fail"));
         Ok((Ok(DataReply::Objects { crc: crc32c(&encoded), end: true }), encoded))
     }
 

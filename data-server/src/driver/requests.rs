@@ -224,7 +224,7 @@ impl Driver {
             truncate_seq: info.truncate_seq,
         };
         let objects: Vec<ListedObject> = rows.into_iter().map(shown).collect();
-        let encoded = postcard::to_stdvec(&objects);
+        let encoded = postcard::to_vec(&objects);
         let encoded = Bytes::from(encoded.map_err(|error| DataError::Unavailable(error.to_string()))?);
         Ok((DataReply::Objects { crc: crc32c(&encoded), end }, encoded))
     }

@@ -35,7 +35,7 @@ pub(super) async fn follow(driver: &Driver, connection: &Connection, host: &str)
             (driver.starts.borrow_mut().is_due(map, written(driver), now()), Some(roster_of(map, host)))
         });
         if let Some(roster) = roster.filter(|roster| kept.as_ref() != Some(roster)) {
-            let value = postcard::to_stdvec(&roster)?.into();
+            let value = postcard::to_vec(&roster)?.into();
             driver.store.keep(vec![Op::PutMeta { key: ROSTER_KEY.to_vec(), value }]).await?;
             kept = Some(roster);
         }

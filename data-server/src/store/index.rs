@@ -199,7 +199,7 @@ fn open_rows(txn: &WriteTransaction) -> Result<redb::Table<'_, u64, &'static [u8
 
 fn put_record(txn: &WriteTransaction, record: &CheckpointRecord) -> Result<(), StoreError> {
     let bytes =
-        postcard::to_stdvec(record).map_err(|e| StoreError::index("encode the checkpoint record", e))?;
+        postcard::to_vec(record).map_err(|e| StoreError::index("encode the checkpoint record", e))?;
     let mut table = txn.open_table(STORE).map_err(|e| StoreError::index("open a table", e))?;
     table.insert(CHECKPOINT, &bytes[..]).map_err(|e| StoreError::index("write the checkpoint record", e))?;
     Ok(())
@@ -250,7 +250,7 @@ fn commit_meta(txn: &WriteTransaction, layer: &Layer) -> Result<(), StoreError> 
     let fail = |e: redb::StorageError| StoreError::index("write meta records", e);
     let mut table = open(txn, META)?;
     for (from, to) in &layer.meta.cleared {
-        table.retain_in::<&[u8], _>(&from[..]..&to[..], |_, _| false).map_err(fail)?;
+        table.retain_in(&from[..]..&to[..], |_, _| false).map_err(fail)?;
     }
     for (key, value) in &layer.meta.entries {
         match value {
@@ -363,7 +363,7 @@ impl Base {
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), StoreError>>, StoreError> {
         let fail = |e: redb::StorageError| StoreError::index("list meta records", e);
         let from: Bound<&[u8]> = from.as_ref().map(|k| &k[..]);
-        let range = self.meta.range::<&[u8]>((from, Bound::Excluded(to))).map_err(fail)?;
+        let range = self.meta.range((from, Bound::Excluded(to))).map_err(fail)?;
         Ok(range.map(move |row| {
             let (key, value) = row.map_err(fail)?;
             Ok((key.value().to_vec(), Bytes::copy_from_slice(value.value())))

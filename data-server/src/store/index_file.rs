@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::{disk::DiskFile, extents::locked};
 
@@ -70,11 +70,11 @@ impl IndexFile {
 }
 
 impl StorageBackend for IndexFile {
-    fn len(&self) -> Result<u64, io::Error> {
-        self.file.len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.file.len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let began = self.file.is_cold(offset).then(Instant::now);
         self.file.read_at(offset, out)?;
         if began.is_some_and(|began| began.elapsed() >= SLOW_READ) {
@@ -83,17 +83,17 @@ impl StorageBackend for IndexFile {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> Result<(), io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.file.set_len(len)?;
         self.reserve(len);
         Ok(())
     }
 
-    fn sync_data(&self) -> Result<(), io::Error> {
-        self.file.sync()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.file.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
-        self.file.write_at(offset, data)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.file.write_at(offset, data)?)
     }
 }

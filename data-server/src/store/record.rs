@@ -92,8 +92,10 @@ pub(super) fn cooked((pg, inode, chunk): RawKey) -> ObjectKey {
 pub(super) fn encode(changes: &[Change]) -> Result<Vec<u8>, StoreError> {
     let bytes =
         |change: &Change| if let Change::Blocks(blocks) = change { blocks.data.len() + 128 } else { 128 };
-    postcard::to_extend(changes, Vec::with_capacity(changes.iter().map(bytes).sum()))
-        .map_err(|e| StoreError::Invalid(format!("the transaction cannot be encoded: {e}")))
+    let mut record = Vec::with_capacity(changes.iter().map(bytes).sum());
+    postcard::to_extend(changes, &mut record)
+        .map_err(|e| StoreError::Invalid(format!("the transaction cannot be encoded: {e}")))?;
+    Ok(record)
 }
 
 pub(super) fn decode(seq: u64, body: &[u8]) -> Result<Vec<Change>, StoreError> {

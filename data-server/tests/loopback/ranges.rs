@@ -7,7 +7,7 @@ use std::ops::Range;
 /// Bytes of a file, with the ticket in `context`.
 fn range(inode: u64, context: &ObjectContext, bytes: Range<u64>) -> Bytes {
     let ObjectContext { truncations, fence, ticket, .. } = context;
-    postcard::to_stdvec(&(POOL, InodeId(inode), CHUNK, truncations, fence, ticket, bytes)).unwrap().into()
+    postcard::to_vec(&(POOL, InodeId(inode), CHUNK, truncations, fence, ticket, bytes)).unwrap().into()
 }
 
 async fn ask(world: &World, pg: PgId, request: &DataRequest, payload: Bytes) -> (DataResponse, Bytes) {

@@ -145,7 +145,7 @@ impl Limitations {
             copies_pages: granted.version < (7, 44) || !granted.missing().is_empty(),
             request_pages: Some(pages).filter(|pages| *pages < IO_PAGES_MAX),
             missing: granted.missing().bits(),
-            forwards_sync: granted.granted.contains(HAS_SYNCFS) || (is_block && granted.version >= (7, 45)),
+            forwards_sync: granted.granted.contains(InitFlags::FUSE_HAS_SYNCFS) || (is_block && granted.version >= (7, 45)),
             queues_calls: granted.granted.contains(InitFlags::FUSE_ASYNC_DIO),
             loses_positions: false,
         }
@@ -211,11 +211,16 @@ const MAX_PAGES_AT: usize = 16 + 28;
 
 /// Answers the kernel's INIT, which mount(2) queued on `device` (blocking).
 pub(super) fn negotiate(mut device: &File, wishes: Wishes) -> io::Result<Granted> {
-    let (ours, theirs) = UnixDatagram::pair()?;
     let mut message = vec![0; BUFFER_BYTES];
     let length = device.read(&mut message)?;
-    ours.send(&message[..length])?;
-    let offers_syncfs = has_syncfs(&message[..length]);
+    let (granted, answer) = answer(&message[..length], wishes)?;
+    device.write_all(&answer)?;
+    Ok(granted)
+}
+
+fn answer(init: &[u8], wishes: Wishes) -> io::Result<(Granted, Vec<u8>)> {
+    let (ours, theirs) = UnixDatagram::pair()?;
+    ours.send(init)?;
     // Whatever else `fuser` might want to read ends in an error instead of waiting for ever.
     ours.shutdown(Shutdown::Write)?;
     let granted = Arc::new(Mutex::new(None));
@@ -223,34 +228,13 @@ pub(super) fn negotiate(mut device: &File, wishes: Wishes) -> io::Result<Granted
     // The session owns no mount, so dropping it closes its descriptor and nothing else.
     drop(Session::from_fd(negotiator, OwnedFd::from(theirs), SessionACL::All, Config::default())?);
     let granted = granted.lock().unwrap_or_else(PoisonError::into_inner).take();
-    let mut granted =
+    let granted =
         granted.ok_or_else(|| io::Error::other("the kernel's INIT never reached the negotiation"))?;
-    let length = ours.recv(&mut message)?;
-    raise_max_pages(&mut message[..length]);
-    if offers_syncfs && crate::fuse::mount::is_privileged() && ask_for_syncfs(&mut message[..length]) {
-        granted.granted |= HAS_SYNCFS;
-    }
-    device.write_all(&message[..length])?;
-    Ok(granted)
-}
-
-/// Since version 7.47 a privileged server can ask for SYNCFS. `fuser` does not know this capability.
-const HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
-const HAS_SYNCFS_IN_FLAGS2: u32 = (HAS_SYNCFS.bits() >> 32) as u32;
-/// Where `flags2` (u32) is in INIT, and in its answer.
-const OFFERED_FLAGS2_AT: usize = 40 + 16;
-const GRANTED_FLAGS2_AT: usize = 16 + 32;
-
-#[allow(clippy::host_endian_bytes, reason = "the kernel on this machine wrote it")]
-fn has_syncfs(init: &[u8]) -> bool {
-    let flags = init.get(OFFERED_FLAGS2_AT..).and_then(<[u8]>::first_chunk);
-    flags.is_some_and(|flags| u32::from_ne_bytes(*flags) & HAS_SYNCFS_IN_FLAGS2 != 0)
-}
-
-#[allow(clippy::host_endian_bytes, reason = "the kernel on this machine reads it")]
-fn ask_for_syncfs(answer: &mut [u8]) -> bool {
-    let flags = answer.get_mut(GRANTED_FLAGS2_AT..).and_then(<[u8]>::first_chunk_mut);
-    flags.map(|flags| *flags = (u32::from_ne_bytes(*flags) | HAS_SYNCFS_IN_FLAGS2).to_ne_bytes()).is_some()
+    let mut answer = vec![0; super::mount::PAGE_BYTES];
+    let length = ours.recv(&mut answer)?;
+    answer.truncate(length);
+    raise_max_pages(&mut answer);
+    Ok((granted, answer))
 }
 
 /// The kernel lowers it again to what it allows.
@@ -289,11 +273,42 @@ impl fuser::Filesystem for Negotiator {
         if !self.wishes.checks_permissions {
             granted -= InitFlags::FUSE_POSIX_ACL;
         }
+        // The kernel offers this to a privileged server only.
+        granted |= InitFlags::FUSE_HAS_SYNCFS & offered;
+        // `fuser` asks for some by itself, among them FUSE_ASYNC_DIO.
+        config.remove_capabilities(!granted);
         config
             .add_capabilities(granted)
             .map_err(|bits| io::Error::other(format!("the kernel offered {bits:?} and took it back")))?;
         *self.granted.lock().unwrap_or_else(PoisonError::into_inner) =
             Some(Granted { version, offered, granted });
         Ok(())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::host_endian_bytes, reason = "the kernel's messages have this machine's byte order")]
+mod tests {
+    use super::*;
+
+    /// The capabilities in the answer to a kernel that offers all.
+    fn requested(async_dio: bool) -> InitFlags {
+        let (length, opcode, all) = (104, 26, u32::MAX);
+        let words = [length, opcode, 1, 0, 0, 0, 0, 0, 0, 0, 7, 47, 1 << 17, all, all];
+        let mut init = Vec::from_iter(words.into_iter().flat_map(u32::to_ne_bytes));
+        init.resize(length as usize, 0);
+        let wishes = Wishes { checks_permissions: true, async_dio: Some(async_dio) };
+        let (granted, answer) = answer(&init, wishes).unwrap();
+        let word = |at: usize| u64::from(u32::from_ne_bytes(*answer[at..].first_chunk().unwrap()));
+        let flags = InitFlags::from_bits_retain(word(16 + 12) | word(16 + 32) << 32);
+        assert_eq!(flags - InitFlags::FUSE_INIT_EXT, granted.granted);
+        granted.granted
+    }
+
+    #[test]
+    fn the_kernel_is_asked_only_for_what_was_chosen() {
+        let chosen = wanted() | InitFlags::FUSE_HAS_SYNCFS;
+        assert_eq!(requested(false), chosen);
+        assert_eq!(requested(true), chosen | InitFlags::FUSE_ASYNC_DIO);
     }
 }

@@ -130,7 +130,7 @@ fn block_crc(header: &[u8; BLOCK_HEADER_BYTES], body: &[u8]) -> u32 {
 
 /// Returns the bytes written.
 pub(super) fn write_head(out: &mut impl Write, head: &BackupHead, format: u32) -> std::io::Result<u64> {
-    let body = postcard::to_stdvec(head).map_err(std::io::Error::other)?;
+    let body = postcard::to_vec(head).map_err(std::io::Error::other)?;
     let mut prefix = [0; PREFIX_BYTES];
     prefix[..8].copy_from_slice(MAGIC);
     prefix[8..12].copy_from_slice(&format.to_le_bytes());
@@ -172,7 +172,7 @@ pub(super) fn read_head(input: &mut impl Read, path: &Path) -> Result<Opening, B
     if found < length || crc != number(&prefix, 16) {
         return Err(damaged("its head does not match its checksum"));
     }
-    let Ok((head, [])) = postcard::take_from_bytes::<BackupHead>(&body) else {
+    let Ok(head) = postcard::from_bytes_exact::<BackupHead>(&body) else {
         return Err(damaged("its head does not decode"));
     };
     if head.state_format > FORMAT_VERSION {

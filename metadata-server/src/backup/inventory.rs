@@ -55,7 +55,7 @@ impl Inventory {
             while let (Ok(key_bytes), Ok(value_bytes)) = (block.try_get_u32_le(), block.try_get_u32_le()) {
                 let mut take = |count: u32| block.split_to(block.len().min(count as usize));
                 let (row, value) = (take(key_bytes), take(value_bytes));
-                let undecodable = |error: postcard::Error| BackupError::Rows(error.to_string());
+                let undecodable = |error: protocol::frame::DecodeError| BackupError::Rows(error.to_string());
                 if row.starts_with(&[key::MAP, key::MAP_SERVER]) {
                     let info: DataServerInfo = postcard::from_bytes(&value).map_err(undecodable)?;
                     found.machines.insert(info.host.clone());

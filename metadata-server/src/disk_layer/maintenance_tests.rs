@@ -5,7 +5,7 @@
 use super::files::database_on;
 use super::*;
 use crate::quorum::tests::crash_disk::Dice;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use std::collections::{BTreeMap, BTreeSet};
 
 const SECTOR: usize = 512;
@@ -110,7 +110,7 @@ impl Files for SimDisk {
 struct SimFile(SimDisk, usize);
 
 impl SimFile {
-    fn change(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
+    fn change(&self, change: impl FnOnce(&mut Contents)) -> Result<(), BackendError> {
         let mut directory = lock(&self.0.0);
         directory.take_power()?;
         change(&mut directory.files[self.1]);
@@ -119,31 +119,31 @@ impl SimFile {
 }
 
 impl StorageBackend for SimFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(lock(&self.0.0).files[self.1].live.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let directory = lock(&self.0.0);
         let bytes = directory.files[self.1].live.get(offset as usize..offset as usize + out.len());
-        bytes.map(|bytes| out.copy_from_slice(bytes)).ok_or(io::ErrorKind::UnexpectedEof.into())
+        bytes.map(|bytes| out.copy_from_slice(bytes)).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof).into())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.change(|file| {
             file.changed_sectors.extend(len as usize / SECTOR..file.live.len().div_ceil(SECTOR));
             file.live.resize(len as usize, 0);
         })
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.change(|file| {
             file.durable.clone_from(&file.live);
             file.changed_sectors.clear();
         })
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let bytes = offset as usize..offset as usize + data.len();
         self.change(|file| {
             file.changed_sectors.extend(bytes.start / SECTOR..bytes.end.div_ceil(SECTOR));

@@ -60,7 +60,7 @@ async fn pump(node: &RefCell<Node>, mut sender: FrameSender, work: &Notify) {
             work.notified().await;
             continue;
         };
-        let payload = postcard::to_stdvec(&batch).expect("a batch is made of types that always encode");
+        let payload = postcard::to_vec(&batch).expect("a batch is made of types that always encode");
         if sender.send(&(), payload.into()).await.is_err() {
             return;
         }
@@ -72,7 +72,7 @@ pub(crate) async fn receive_batches(node: Rc<RefCell<Node>>, channel: Channel) {
     let from = MetadataServerId(channel.connection().peer().id);
     let (mut sender, mut receiver) = channel.split();
     while let Ok(Some(((), payload))) = receiver.recv::<()>().await {
-        let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(&payload) else {
+        let Ok(batch) = postcard::from_bytes_exact::<Batch>(&payload) else {
             return receiver
                 .connection()
                 .close_malformed("it forwarded a malformed batch of ZooKeeper requests");

@@ -154,7 +154,7 @@ impl BatchBuilder {
         match &entry.payload {
             Payload::Txn(txn) => self.operation(KIND_ENTRY, entry.zxid, txn),
             Payload::Membership(membership) => {
-                let encoded = postcard::to_stdvec(membership)
+                let encoded = postcard::to_vec(membership)
                     .expect("a membership is made of numbers, maps and strings, which always encode");
                 self.operation(KIND_MEMBERSHIP, entry.zxid, &encoded);
             }

@@ -126,7 +126,7 @@ impl RecordFile {
 }
 
 fn encode(stored: &StoredRecord) -> Vec<u8> {
-    postcard::to_stdvec(stored).expect("a record is made of numbers and maps, which always encode")
+    postcard::to_vec(stored).expect("a record is made of numbers and maps, which always encode")
 }
 
 /// An opened directory, to be handed to [`Quorum::new`](super::Quorum::new).

@@ -408,7 +408,7 @@ async fn send_answers(mut sender: FrameSender, mut waiting: mpsc::Receiver<Bytes
 /// What a peer without a link to this server answers. Ends with the connection.
 async fn read_answers(from: PeerId, mut answers: FrameReceiver, events: mpsc::Sender<NetworkEvent>) {
     while let Ok(Some(((), payload))) = answers.recv::<()>().await {
-        let Ok((message, [])) = postcard::take_from_bytes::<Message>(&payload) else {
+        let Ok(message) = postcard::from_bytes_exact::<Message>(&payload) else {
             answers.connection().close_malformed("it answered what is no message between metadata servers");
             return;
         };
@@ -591,8 +591,9 @@ async fn send_all(sender: &mut FrameSender, messages: VecDeque<Bytes>) -> Result
 }
 
 fn encode(message: &Message) -> Bytes {
-    let room = Vec::with_capacity(encoded_bytes(message));
-    postcard::to_extend(message, room).expect("messages are made of types that always encode").into()
+    let mut room = Vec::with_capacity(encoded_bytes(message));
+    postcard::to_extend(message, &mut room).expect("messages are made of types that always encode");
+    room.into()
 }
 
 /// Room for a message, encoded: at least what it takes, for those that have bytes worth mentioning.

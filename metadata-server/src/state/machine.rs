@@ -390,7 +390,7 @@ impl<D: Disk + ?Sized> Machine<D> {
     }
 
     /// Keeps the settings decoded that every turn needs.
-    fn note_settings(&mut self, rows: &[Row<'_>]) -> Result<(), postcard::Error> {
+    fn note_settings(&mut self, rows: &[Row<'_>]) -> Result<(), protocol::frame::DecodeError> {
         static ROWS: LazyLock<[Key; 3]> = LazyLock::new(|| {
             use protocol::settings::{ELECTION_TIMEOUT, ZOOKEEPER_MAX_BUFFER};
             [settings::row(), rows::row(ELECTION_TIMEOUT), rows::row(ZOOKEEPER_MAX_BUFFER)]
@@ -435,7 +435,7 @@ impl<D: Disk + ?Sized> Machine<D> {
         self.layers.is_freezing()
     }
 
-    fn consequences(&self, rows: &[Row<'_>]) -> Result<Applied, postcard::Error> {
+    fn consequences(&self, rows: &[Row<'_>]) -> Result<Applied, protocol::frame::DecodeError> {
         let mut applied = Applied::default();
         let mut delta = unchanged(self.map.epoch);
         for &(key, value) in rows {
@@ -461,7 +461,7 @@ fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     }
 }
 
-fn decode<T: DeserializeOwned>(value: Option<&[u8]>) -> Result<Option<T>, postcard::Error> {
+fn decode<T: DeserializeOwned>(value: Option<&[u8]>) -> Result<Option<T>, protocol::frame::DecodeError> {
     value.map(postcard::from_bytes).transpose()
 }
 
@@ -511,7 +511,7 @@ fn map_change(
     delta: &mut MapDelta,
     key: &[u8],
     value: Option<&[u8]>,
-) -> Result<(), postcard::Error> {
+) -> Result<(), protocol::frame::DecodeError> {
     if key[0] == key::PG {
         if let (Some(id), Some(config)) = (key::number_at(key, 1), decode::<PgConfig>(value)?) {
             delta.pgs.push((PgId::from_u64(id), config));

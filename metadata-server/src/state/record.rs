@@ -232,6 +232,6 @@ pub(crate) fn encode_row<T: Serialize>(value: &T) -> bytes::Bytes {
 fn encode_with<T: Serialize>(value: &T, keep: impl FnOnce(&[u8]) -> bytes::Bytes) -> bytes::Bytes {
     match postcard::to_slice(value, &mut [0; USUAL_BYTES]) {
         Ok(encoded) => keep(encoded),
-        Err(_) => postcard::to_stdvec(value).expect("encoding into memory does not fail").into(),
+        Err(_) => postcard::to_vec(value).expect("encoding into memory does not fail").into(),
     }
 }

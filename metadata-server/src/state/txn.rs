@@ -90,7 +90,7 @@ impl Txn {
     }
 
     /// Inverse of [`Self::encode`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, protocol::frame::DecodeError> {
         postcard::from_bytes(bytes)
     }
 }

@@ -20,7 +20,7 @@ pub(crate) struct Put {
 
 impl Put {
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self).unwrap().into()
+        postcard::to_vec(self).unwrap().into()
     }
 }
 
@@ -43,7 +43,7 @@ impl Table {
     fn save(&self, path: &Path) -> Result<(), StateError> {
         let unfinished = path.with_extension("unfinished");
         let mut file = fs::File::create(&unfinished)?;
-        file.write_all(&postcard::to_stdvec(self)?)?;
+        file.write_all(&postcard::to_vec(self)?)?;
         file.sync_all()?;
         fs::rename(unfinished, path)?;
         fs::File::open(path.parent().expect("a file lies in a directory"))?.sync_all()?;
@@ -182,7 +182,7 @@ impl SnapshotSource for Source {
 
     fn next_chunk(&mut self) -> Result<Option<Bytes>, StateError> {
         let row = self.rows.pop();
-        Ok(row.map(|row| postcard::to_stdvec(&row).map(Bytes::from)).transpose()?)
+        Ok(row.map(|row| postcard::to_vec(&row).map(Bytes::from)).transpose()?)
     }
 }
 

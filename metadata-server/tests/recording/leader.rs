@@ -138,7 +138,7 @@ impl Leader {
                 let kind = &self.kinds[*token as usize];
                 self.trace += &format!(
                     " to {kind} #{:08x}",
-                    crc32c(&postcard::to_stdvec(response).expect("it encodes"))
+                    crc32c(&postcard::to_vec(response).expect("it encodes"))
                 );
                 if !matches!(response, Err(_) | Ok(Reply::Queued(_))) {
                     self.served.insert(kind.clone());

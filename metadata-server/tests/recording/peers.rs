@@ -83,7 +83,7 @@ pub(super) fn run(seed: u64, steps: usize) -> Leader {
             run.advance();
         }
     }
-    let rows = postcard::to_stdvec(&run.leader.core.rows().expect("memory")).expect("they encode");
+    let rows = postcard::to_vec(&run.leader.core.rows().expect("memory")).expect("they encode");
     run.leader.trace +=
         &format!("rows {:08x} {:?}\n", protocol::crc32c::crc32c(&rows), run.leader.core.access_refusals());
     run.leader

@@ -24,7 +24,7 @@ pub struct Referral {
 impl Referral {
     /// The reply for `length` bytes that begin `skip` bytes into the first unit.
     pub fn encode(&self, skip: u32, length: u32) -> (Placement, Bytes) {
-        let payload = postcard::to_stdvec(self).expect("encoding into memory does not fail");
+        let payload = postcard::to_vec(self).expect("encoding into memory does not fail");
         (Placement { parts: Vec::new(), skip, length }, payload.into())
     }
 

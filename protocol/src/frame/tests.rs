@@ -66,7 +66,7 @@ fn a_message_that_exceeds_the_limits_leaves_the_buffer_as_it_was() {
 
 #[test]
 fn bytes_behind_a_header_and_a_cut_stream_are_errors() {
-    assert_eq!(decode_header::<u8>(&[1, 2]), Err(FrameError::TrailingBytes { bytes: 1 }));
+    assert_eq!(decode_header::<u8>(&[1, 2]), Err(FrameError::Header(DecodeError::TrailingBytes)));
     let wire = encode(&[("name".to_owned(), vec![1; 100])]);
     for cut in 1..wire.len() {
         let mut decoder = FrameDecoder::default();

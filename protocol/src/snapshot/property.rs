@@ -43,7 +43,7 @@ pub enum Property {
 impl Property {
     /// The value of [`PROPERTIES_XATTR`].
     pub fn encode(all: &[Self]) -> Vec<u8> {
-        postcard::to_extend(all, vec![FORMAT]).expect("encoding into memory does not fail")
+        postcard::to_vec(&(FORMAT, all)).expect("encoding into memory does not fail")
     }
 
     /// `None` if the value is damaged, or of a newer release.

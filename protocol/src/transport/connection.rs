@@ -454,7 +454,7 @@ mod tests {
         for (lane, number) in [(Lane::Single, 0), (Lane::Small, 1), (Lane::Bulk, 2)] {
             let preamble = Preamble { version: 22, cluster: ClusterId([7; 16]), kind: 200, group: 300, lane };
             let released = [&[22][..], &[7; 16], &[200, 0xac, 2, number]].concat();
-            assert_eq!(postcard::to_stdvec(&preamble), Ok(released));
+            assert_eq!(postcard::to_vec(&preamble), Ok(released));
         }
     }
 }

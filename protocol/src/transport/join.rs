@@ -277,7 +277,7 @@ async fn call<T: DeserializeOwned>(
 }
 
 async fn write(mut stream: quinn::SendStream, message: &impl Serialize) -> Result<(), String> {
-    let bytes = postcard::to_stdvec(message).map_err(text)?;
+    let bytes = postcard::to_vec(message).map_err(text)?;
     stream.write_all(&bytes).await.map_err(text)?;
     stream.finish().map_err(text)
 }

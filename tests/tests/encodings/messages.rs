@@ -130,7 +130,7 @@ fn message<T: Serialize + DeserializeOwned + Debug>(name: &'static str) -> Messa
 
 /// `TYPE ENCODING VALUE`
 fn line<T: Serialize + Debug>(name: &str, value: &T) -> String {
-    format!("{name} {} {value:?}", hex(&postcard::to_stdvec(value).expect("a message encodes")))
+    format!("{name} {} {value:?}", hex(&postcard::to_vec(value).expect("a message encodes")))
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {

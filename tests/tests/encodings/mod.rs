@@ -90,8 +90,8 @@ fn a_frame_is_two_lengths_a_header_and_a_payload() {
 fn tickets_are_signed_as_before() {
     let (key, holder, inode) = (TicketKey::new(TicketSecret([1; 32])), Fingerprint([2; 32]), InodeId(3));
     let tickets = [key.ticket(&holder, inode), key.limited_ticket(&holder, inode, Some(SessionId(4)))];
-    let encoded = tickets.map(|ticket| hex(&postcard::to_stdvec(&ticket).expect("a ticket encodes")));
+    let encoded = tickets.map(|ticket| hex(&postcard::to_vec(&ticket).expect("a ticket encodes")));
     assert_eq!(encoded, ["89889866e00da951e0dafe50906140ff", "a000f5b1a0ba09caa918d327b057f1d5"]);
-    let of_snapshot = postcard::to_stdvec(&key.snapshot_ticket(&holder, inode, 5)).expect("a ticket encodes");
+    let of_snapshot = postcard::to_vec(&key.snapshot_ticket(&holder, inode, 5)).expect("a ticket encodes");
     assert_eq!(hex(&of_snapshot), "94c11e2c9c823cb7ae45e3a7e8e4fbe3");
 }

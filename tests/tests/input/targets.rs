@@ -78,7 +78,7 @@ where
         let mut bytes = mutator.small_bytes(len);
         bytes[0] = (round % 40) as u8;
         if let Ok((value, _)) = postcard::take_from_bytes::<T>(&bytes) {
-            let encoded = postcard::to_stdvec(&value).expect("what was decoded encodes");
+            let encoded = postcard::to_vec(&value).expect("what was decoded encodes");
             let is_new = found.insert(encoded.first().copied());
             if is_new || seeds.len() < 150 {
                 seeds.push(encoded);
@@ -93,8 +93,8 @@ fn decode_message<T>(bytes: &[u8]) -> bool
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug + 'static,
 {
-    let Ok((value, [])) = postcard::take_from_bytes::<T>(bytes) else { return false };
-    let encoded = postcard::to_stdvec(&value).expect("what was decoded encodes");
+    let Ok(value) = postcard::from_bytes_exact::<T>(bytes) else { return false };
+    let encoded = postcard::to_vec(&value).expect("what was decoded encodes");
     let again: T = postcard::from_bytes(&encoded).expect("what was encoded decodes");
     assert_eq!(again, value, "it changed on the way");
     true

@@ -79,7 +79,7 @@ pub(crate) fn serve(
             Err(Refusal::Full)
         }
         Request::Put { pool, id, chunk, crc, allowance, .. } if payload.len() <= BYTES_MAX as usize => {
-            let value = postcard::to_stdvec(&chunk).expect("encoding into memory does not fail").into();
+            let value = postcard::to_vec(&chunk).expect("encoding into memory does not fail").into();
             let ops = vec![
                 Op::Write {
                     key: key(pool, id),

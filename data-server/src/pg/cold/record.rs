@@ -178,8 +178,8 @@ impl Record {
             "no needed fragment is loose"
         );
         let encoded = match &self.punch {
-            None => postcard::to_extend(self, vec![FORMAT]),
-            Some(punch) => postcard::to_extend(&(self, punch), vec![FORMAT_WITH_PUNCH]),
+            None => postcard::to_vec(&(FORMAT, self)),
+            Some(punch) => postcard::to_vec(&(FORMAT_WITH_PUNCH, self, punch)),
         };
         encoded.expect("encoding into memory does not fail").into()
     }

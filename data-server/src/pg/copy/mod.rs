@@ -608,7 +608,7 @@ fn log_key(pg: PgId, sequence: u64) -> Vec<u8> {
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
     Bytes::from(
-        postcard::to_stdvec(value).expect("these types have no maps or unsized parts that postcard refuses"),
+        postcard::to_vec(value).expect("these types have no maps or unsized parts that postcard refuses"),
     )
 }
 

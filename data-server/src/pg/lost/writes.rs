@@ -118,7 +118,7 @@ mod tests {
         let [before, _, foreign, after] = [(5, 4096), (5, 0), (6, 4096), (5, 4096)]
             .map(|(session, offset)| write(&mut log, session, offset));
         let mut lost = LostWrites::default().with(&log, 1..5, OBJECT, &[0]).expect("one is lost");
-        assert_eq!(postcard::to_stdvec(&lost), Ok(vec![1, 1, 2, 1, 5, 7, 9]), "the stored form");
+        assert_eq!(postcard::to_vec(&lost), Ok(vec![1, 1, 2, 1, 5, 7, 9]), "the stored form");
         assert!(lost.with(&log, 1..5, OBJECT, &[0]).is_none());
         assert!(!lost.report(&log, after, |_| false), "the object has been repaired");
         let failures = [before, foreign, after, after].map(|last| lost.report(&log, last, |_| true));

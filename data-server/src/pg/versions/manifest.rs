@@ -37,8 +37,9 @@ pub(in crate::pg) struct Manifest(BTreeMap<u64, Version>);
 impl Record {
     /// What follows a stored manifest of this length.
     pub(in crate::pg) fn encode_after(&self, length: usize) -> Vec<u8> {
-        let start = if length == 0 { vec![FORMAT] } else { Vec::new() };
-        postcard::to_extend(self, start).expect("encoding into memory does not fail")
+        let mut bytes = if length == 0 { vec![FORMAT] } else { Vec::new() };
+        postcard::to_extend(self, &mut bytes).expect("encoding into memory does not fail");
+        bytes
     }
 }
 

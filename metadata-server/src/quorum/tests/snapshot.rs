@@ -151,6 +151,6 @@ async fn a_snapshot_that_breaks_off_is_refused_and_removed() {
 
 #[test]
 fn frames_are_encoded_as_in_protocol_22() {
-    assert_eq!(postcard::to_stdvec(&SnapshotFrame::Chunk), Ok(vec![0]));
-    assert_eq!(postcard::to_stdvec(&SnapshotFrame::End { length: 300, crc: 5 }), Ok(vec![1, 0xac, 2, 5]));
+    assert_eq!(postcard::to_vec(&SnapshotFrame::Chunk), Ok(vec![0]));
+    assert_eq!(postcard::to_vec(&SnapshotFrame::End { length: 300, crc: 5 }), Ok(vec![1, 0xac, 2, 5]));
 }

@@ -210,6 +210,6 @@ async fn a_second_directory_of_one_number_does_not_disturb_the_member() {
 #[test]
 fn a_hello_is_encoded_as_in_protocol_22() {
     let messages = Hello::Messages { incarnation: 300, uuid: DataUuid(7) };
-    assert_eq!(postcard::to_stdvec(&messages), Ok(vec![0, 0xac, 2, 7]));
-    assert_eq!(postcard::to_stdvec(&Hello::Snapshot { id: 5, zxid: Zxid::new(1, 2) }), Ok(vec![1, 5, 1, 2]));
+    assert_eq!(postcard::to_vec(&messages), Ok(vec![0, 0xac, 2, 7]));
+    assert_eq!(postcard::to_vec(&Hello::Snapshot { id: 5, zxid: Zxid::new(1, 2) }), Ok(vec![1, 5, 1, 2]));
 }

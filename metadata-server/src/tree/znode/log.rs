@@ -195,6 +195,6 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Store
     postcard::from_bytes(bytes).map_err(undecodable)
 }
 
-fn undecodable(error: postcard::Error) -> StoreError {
+fn undecodable(error: protocol::frame::DecodeError) -> StoreError {
     StoreError(format!("a row of znodes does not decode: {error}"))
 }

@@ -62,7 +62,7 @@ impl TrustWatch {
         let mut changes = self.identity.trust_changes();
         loop {
             let mut stream = quic.open_uni().await.ok()?;
-            let message = postcard::to_stdvec(&*changes.borrow_and_update()).ok()?;
+            let message = postcard::to_vec(&*changes.borrow_and_update()).ok()?;
             stream.write_all(&message).await.ok()?;
             drop(stream);
             changes.changed().await.ok()?;

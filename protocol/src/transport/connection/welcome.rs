@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn a_welcome_is_encoded_as_in_protocols_22_and_23() {
         let welcome = Welcome { version: 22, cluster: ClusterId([7; 16]) };
-        assert_eq!(postcard::to_stdvec(&welcome), Ok([&[22][..], &[7; 16]].concat()));
+        assert_eq!(postcard::to_vec(&welcome), Ok([&[22][..], &[7; 16]].concat()));
         let version = Version { oldest: 22, newest: 23, release: "0.1.0".to_owned() };
         assert_eq!(version.announcement(), b"\x17\x050.1.0");
     }

@@ -153,7 +153,7 @@ impl Shared {
     fn deliver(&self, mut frame: Frame) -> Result<(), FrameError> {
         let id = take_id(&mut frame)?;
         let Some(waiting) = self.lock().calls.remove(&id) else {
-            return Err(FrameError::Header(postcard::Error::DeserializeBadEncoding));
+            return Err(FrameError::Unasked { id });
         };
         // Nobody listens if the call was dropped.
         let _ = waiting.reply.send(frame);

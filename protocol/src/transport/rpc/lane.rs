@@ -38,7 +38,7 @@ impl Lanes {
         let is_alone = payload.is_empty();
         match lane.push(&(id, body), payload, held) {
             Err(FrameError::HeaderTooLong { .. }) if is_alone => {
-                let body = postcard::to_stdvec(body).map_err(FrameError::Encode)?;
+                let body = postcard::to_vec(body).map_err(FrameError::Encode)?;
                 self.bulk.push(&id, body.into(), [None, None])
             }
             pushed => pushed,

@@ -49,7 +49,7 @@ impl Inbound {
 }
 
 fn encoded(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("messages encode")
+    postcard::to_vec(message).expect("messages encode")
 }
 
 /// A connection that is being opened.

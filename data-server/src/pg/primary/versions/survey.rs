@@ -77,7 +77,7 @@ impl Primary {
                 .spans
                 .extend(spans.map(|span| start + u64::from(span.start)..start + u64::from(span.end)));
         }
-        let encoded = Bytes::from(postcard::to_stdvec(&found).expect("encoding into memory does not fail"));
+        let encoded = Bytes::from(postcard::to_vec(&found).expect("encoding into memory does not fail"));
         g.answer(token, DataReply::Objects { crc: crc32c(&encoded), end: true }, encoded);
         Ok(())
     }

@@ -79,7 +79,7 @@ impl ChunkServer {
         } else if self.history == Step::Judging {
             self.link.send(registration(groups, self.port, self.is_clean, self.starts.marks()), stage);
         } else if standing.mark != self.mark() {
-            let value = postcard::to_stdvec(&standing.mark).map_err(|error| error.to_string())?.into();
+            let value = postcard::to_vec(&standing.mark).map_err(|error| error.to_string())?.into();
             // A busy store takes the next one.
             _ = groups.store.submit(&Transaction {
                 ops: vec![Op::PutMeta { key: KEY.to_vec(), value }],
