@@ -22,7 +22,6 @@ use std::time::Duration;
 
 /// What an operator orders. The fields are the flags of the `zabfs` command of that name.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "see the flags")]
 pub enum Command {
     /// `zabfs bootstrap`, whose token admits so many machines for so many seconds.
@@ -70,7 +69,6 @@ pub enum Command {
 
 /// Where a new machine's servers go, and how it is called.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Site {
     /// The directory above that of the metadata server.
     pub state: PathBuf,
@@ -88,7 +86,6 @@ pub struct Site {
 
 /// What a restore goes on from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Source {
     /// A backup.
     File(PathBuf),
@@ -99,7 +96,6 @@ pub enum Source {
 }
 
 /// What a command works on.
-#[non_exhaustive]
 pub enum Target<'a> {
     /// The machine in this directory, and its cluster.
     Machine(&'a Path),
@@ -109,7 +105,6 @@ pub enum Target<'a> {
 
 /// How far a command goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Mode {
     /// To its end.
     Apply,

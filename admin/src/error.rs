@@ -6,7 +6,6 @@ pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
 /// The class of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ErrorKind {
     /// The command's checks have failed, and it has changed nothing.
     Refused,

@@ -4,7 +4,6 @@ use std::path::Path;
 
 /// Progress of a procedure. The texts are only for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Event {
     /// Something is achieved.
     Done(String),

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 /// One difference between two snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Change {
     /// Only the new snapshot has this name.
     Added(TreePath),

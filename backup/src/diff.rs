@@ -11,7 +11,6 @@ use std::rc::Rc;
 
 /// How much a transfer has to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Work {
     /// Files and directories.
     pub files: u64,

@@ -34,7 +34,6 @@ impl std::fmt::Display for TreePath {
 
 /// One snapshot. A restored cluster gives ids out again, so the time belongs to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the names say it")]
 pub struct Label {
     pub cluster: ClusterId,
@@ -66,7 +65,6 @@ impl std::fmt::Display for Label {
 
 /// What a stream turns into what.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Transfer {
     /// `None` for an empty directory.
     pub from: Option<Label>,
@@ -74,16 +72,8 @@ pub struct Transfer {
     pub to: Label,
 }
 
-impl Transfer {
-    /// A transfer with these fields.
-    pub fn new(from: Option<Label>, to: Label) -> Self {
-        Self { from, to }
-    }
-}
-
 /// The parts of a stream, in their order. Each can be repeated from any of its positions while the next has not begun.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Phase {
     /// Files that will be patched or linked are as the base has them. Nothing changes yet.
     #[default]
@@ -102,7 +92,6 @@ pub enum Phase {
 
 /// How far a transfer is. It means the same in every stream of that transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Position {
     /// The phase.
     pub phase: Phase,
@@ -121,7 +110,6 @@ impl Position {
 
 /// What is made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum Node {
     File,
@@ -136,7 +124,6 @@ pub enum Node {
 
 /// All attributes of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the names say it")]
 pub struct Attributes {
     pub uid: u32,
@@ -164,7 +151,6 @@ impl Attributes {
 
 /// One operation. All but `Item` are about the path of the last `Item`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named as in each description")]
 pub enum Step {
     /// Everything before this position has been said.

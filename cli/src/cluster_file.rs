@@ -22,10 +22,15 @@ pub(crate) fn load(path: &Path) -> anyhow::Result<ClusterFile> {
     let resolve = |servers: &[ServerEntry<HostPort>]| -> anyhow::Result<_> {
         servers
             .iter()
-            .map(|entry| Ok(ServerEntry::new(entry.id, entry.address.resolve_blocking()?[0])))
+            .map(|entry| Ok(ServerEntry { id: entry.id, address: entry.address.resolve_blocking()?[0] }))
             .collect()
     };
-    Ok(ClusterFile::new(file.cluster, file.pool_size, resolve(&file.metadata)?, resolve(&file.data)?))
+    Ok(ClusterFile {
+        cluster: file.cluster,
+        pool_size: file.pool_size,
+        metadata: resolve(&file.metadata)?,
+        data: resolve(&file.data)?,
+    })
 }
 
 /// The voters by id.

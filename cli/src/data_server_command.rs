@@ -82,6 +82,7 @@ impl DataServerCommand {
             dir: self.dir.join("store"),
             listen,
             metadata: seeds.addresses,
+            resolver: seeds.resolver,
             host: self.host.unwrap_or_else(|| format!("data-{}", self.id)),
             capacity_bytes: self.capacity,
             session_timeout_ms: self.session_timeout.saturating_mul(1000),
@@ -102,7 +103,7 @@ impl DataServerCommand {
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();
         runtime::block_on_local(async {
-            data_server::server::run_with_resolver(config, seeds.resolver, ready, runtime::termination())
+            data_server::server::run(config, ready, runtime::termination())
                 .await
                 .context("the data server stopped")
         })?;

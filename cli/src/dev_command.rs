@@ -13,10 +13,9 @@ use clap::Args;
 use data_server::DataServerConfig;
 use data_server::driver::ScrubIntervals;
 use fs_client::fuse::mount::is_privileged;
-use fs_client::mount::RunOptions;
 use fs_client::mount_options::{CacheMode, MountConfig, OptionList, Remainder};
 use metadata_server::MetadataServerConfig;
-use metadata_server::server::{ServerOptions, ZooKeeperOptions};
+use metadata_server::server::ZooKeeperOptions;
 use protocol::meta::{SetAttr, WriteOp};
 use protocol::settings::{CACHE, Setting};
 use protocol::text::escape_path;
@@ -181,11 +180,15 @@ fn take_root_directory(dir: &Path) -> anyhow::Result<()> {
     .context("cannot give the root directory to this user")
 }
 
-fn serve(config: MountConfig, options: &Remainder, dir: &Path, started: Instant) -> anyhow::Result<ExitCode> {
+fn serve(
+    mut config: MountConfig,
+    options: &Remainder,
+    dir: &Path,
+    started: Instant,
+) -> anyhow::Result<ExitCode> {
     let mountpoint = config.mountpoint.clone();
-    let mut run = RunOptions::default();
-    run.cache = options.cache;
-    mount_command::serve(config, run, options.flags, || {
+    config.user_flags = options.flags;
+    mount_command::serve(config, || {
         println!(
             "zabfs is mounted on {} after {:.1} s; the cluster is in {}. Ctrl-C ends it.",
             escape_path(&mountpoint),
@@ -237,14 +240,15 @@ impl Servers {
                 leader_lease: true,
                 space_reserve: MetadataServerConfig::SPACE_RESERVE_DEFAULT,
                 state_is_damaged: false,
+                addresses: Default::default(),
+                leases_max: metadata_server::core::LEASES_MAX_DEFAULT,
+                zookeeper: zookeeper.get(index).copied().map(ZooKeeperOptions::listening_on),
             };
-            let (stopped, zookeeper) = (until(stopping.clone()), zookeeper.get(index).copied());
+            let stopped = until(stopping.clone());
             self.spawn(format!("metadata-{}", server.id), move || {
-                let mut options = ServerOptions::default();
-                options.zookeeper = zookeeper.map(ZooKeeperOptions::listening_on);
                 let (ready, _) = oneshot::channel();
                 runtime::block_on_local(async {
-                    Ok(metadata_server::server::run_with_options(config, options, ready, stopped).await?)
+                    Ok(metadata_server::server::run(config, ready, stopped).await?)
                 })
             })?;
         }
@@ -262,6 +266,7 @@ impl Servers {
                 boot_id: DataServerConfig::BOOT_ID_DEFAULT.into(),
                 store_memory_bytes: DataServerConfig::STORE_MEMORY_BYTES_DEFAULT,
                 scrub_every: ScrubIntervals::default(),
+                resolver: Default::default(),
             };
             std::fs::create_dir_all(&config.dir)
                 .with_context(|| format!("cannot make {}", config.dir.display()))?;

@@ -61,9 +61,10 @@ pub(crate) fn verdict(health: &Health, hosts: &Hosts) -> String {
 }
 
 pub(crate) fn hosts_in(map: &ClusterMap) -> Hosts {
-    let mut hosts = Hosts::default();
-    hosts.data = map.data_servers.iter().map(|(id, info)| (*id, info.host.clone())).collect();
-    hosts
+    Hosts {
+        data: map.data_servers.iter().map(|(id, info)| (*id, info.host.clone())).collect(),
+        ..Hosts::default()
+    }
 }
 
 /// Errors first, and of those the causes before their consequences.

@@ -185,15 +185,18 @@ impl InitCommand {
 impl InitCommand {
     /// Where everything listens: metadata server N at the base port + N, data server N at the base port + 100 + N.
     fn cluster_file(&self, cluster: String) -> ClusterFile<HostPort> {
-        let entry = |id: u32, offset: u32| {
-            ServerEntry::new(
-                id,
-                HostPort::new(self.address.clone(), self.base_port.saturating_add((offset + id) as u16)),
-            )
+        let entry = |id: u32, offset: u32| ServerEntry {
+            id,
+            address: HostPort::new(self.address.clone(), self.base_port.saturating_add((offset + id) as u16)),
         };
         let metadata = (1..=self.metadata).map(|id| entry(id, 0)).collect();
         let data = (1..=self.data).map(|id| entry(id, 100)).collect();
-        ClusterFile::new(cluster, self.replicas.unwrap_or_else(|| self.data.clamp(1, 3)), metadata, data)
+        ClusterFile {
+            cluster,
+            pool_size: self.replicas.unwrap_or_else(|| self.data.clamp(1, 3)),
+            metadata,
+            data,
+        }
     }
 }
 

@@ -116,14 +116,15 @@ impl MetadataServerCommand {
             leader_lease: self.leader_lease,
             space_reserve: self.space_reserve.saturating_mul(1 << 20),
             state_is_damaged: STATE_KEPT.count() > 0,
+            addresses,
+            leases_max: self.max_leases,
+            zookeeper,
         };
         file_system::warn_if_unsupported(&config.dir);
         self.metrics.serve()?;
         runtime::end_on_panic();
         let (ready, _) = tokio::sync::oneshot::channel();
-        let mut options = server::ServerOptions::default();
-        (options.addresses, options.leases_max, options.zookeeper) = (addresses, self.max_leases, zookeeper);
-        let server = server::run_with_options(config, options, ready, runtime::termination());
+        let server = server::run(config, ready, runtime::termination());
         match runtime::block_on_local(async { Ok(server.await) })? {
             Err(ServerError::StateDamaged(why)) => STATES_GIVEN_UP.start_again(&why),
             Err(ServerError::StateKept(why)) => STATE_KEPT.start_again(&why),

@@ -13,7 +13,6 @@ use crate::serve::background;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use fs_client::fuse::mount::is_privileged;
-use fs_client::mount::RunOptions;
 use fs_client::mount_flags::FlagChanges;
 use fs_client::mount_options::{MountConfig, OptionList};
 use fs_client::remount;
@@ -108,11 +107,7 @@ impl MountCommand {
             print_warnings(&remainder.warnings);
         }
         let log_file = self.log_file.unwrap_or_else(|| default_log_file(&log_directory(), &mountpoint));
-        let mut run = RunOptions::default();
-        (run.resolver, run.cache) = (client.resolver, remainder.cache);
-        (run.rescue_dir, run.fuseblk) = (remainder.rescue_dir, remainder.fuseblk);
-        (run.private_names, run.async_dio) = (remainder.private_names, remainder.async_dio);
-        (run.always_writes_through, run.exclusive) = (remainder.always_writes_through, remainder.exclusive);
+        (config.resolver, config.user_flags) = (client.resolver, remainder.flags);
         if let Some(dir) = dir.as_ref().filter(|_| self.foreground || daemon::is_child()) {
             background::start_for_client(dir);
         }
@@ -125,7 +120,7 @@ impl MountCommand {
         };
         let is_by_mount = std::env::var_os(shutdown::BY_MOUNT).is_some();
         if (has("bg") || (is_by_mount && (has("_netdev") || has("nofail")))) && !has("fg") {
-            run.early = Some(dir.as_deref().is_some_and(|dir| {
+            config.early = Some(dir.as_deref().is_some_and(|dir| {
                 local_machine(dir).is_ok_and(|machine| machine.settings().of(FUSEBLK) == "on")
             }));
         }
@@ -141,7 +136,7 @@ impl MountCommand {
             }
         };
         if self.foreground {
-            return serve(config, run, remainder.flags, || {
+            return serve(config, || {
                 mark();
                 Ok(())
             });
@@ -149,7 +144,7 @@ impl MountCommand {
         let launcher = if daemon::is_child() { Vec::new() } else { shutdown::own_unit() };
         match daemon::start(&launcher)? {
             daemon::Process::Parent(exit) => Ok(exit),
-            daemon::Process::Child(child) => serve(config, run, remainder.flags, move || {
+            daemon::Process::Child(child) => serve(config, move || {
                 mark();
                 child.ready(&log_file)
             }),
@@ -164,8 +159,6 @@ pub(crate) fn print_warnings(warnings: &[String]) {
 /// Mounts, calls `is_ready`, and serves until an unmount or a signal.
 pub(crate) fn serve(
     config: MountConfig,
-    mut run: RunOptions,
-    flags: FlagChanges,
     is_ready: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
     // Before the mount starts its threads, which inherit it.
@@ -173,7 +166,7 @@ pub(crate) fn serve(
         tracing::debug!(%error, "not marked as a process that writes file systems back");
     }
     let mountpoint = config.mountpoint.clone();
-    run.user_flags = flags;
+    let flags = config.user_flags;
     let marked = mountpoint.clone();
     shutdown::prepare(&marked);
     let served = runtime::block_on_local(async {
@@ -182,7 +175,7 @@ pub(crate) fn serve(
         let (ready, became_ready) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();
         let ending = async { drop(stopped.await) };
-        let mut running = pin!(fs_client::mount::run_with_options(config, run, ready, ending));
+        let mut running = pin!(fs_client::mount::run(config, ready, ending));
         tokio::select! {
             biased;
             ended = &mut running => return Ok(ended?),

@@ -129,7 +129,5 @@ impl Sampler {
 
 /// A query for the map only.
 pub(crate) fn map_query() -> Query {
-    let mut query = Query::default();
-    query.map_unless = Some(protocol::MapEpoch(0));
-    query
+    Query { map_unless: Some(protocol::MapEpoch(0)), ..Query::default() }
 }

@@ -117,17 +117,20 @@ mod tests {
         let process = |kind, id, newest, release: &str| {
             let mut version = Version::up_to(newest);
             version.release = release.to_owned();
-            Process::new(kind, id, None, Some(version))
+            Process { kind, id, address: None, version: Some(version) }
         };
-        let mut versions = Versions::default();
-        (versions.cluster, versions.target) = (22, 23);
-        versions.processes = vec![
-            process(ProcessKind::Data, 1, 23, "0.2"),
-            process(ProcessKind::Data, 2, 22, ""),
-            process(ProcessKind::Data, 3, 23, "0.2"),
-            process(ProcessKind::Client, 9, 23, "a\nb"),
-            Process::new(ProcessKind::Metadata, 1, None, None),
-        ];
+        let mut versions = Versions {
+            cluster: 22,
+            target: 23,
+            processes: vec![
+                process(ProcessKind::Data, 1, 23, "0.2"),
+                process(ProcessKind::Data, 2, 22, ""),
+                process(ProcessKind::Data, 3, 23, "0.2"),
+                process(ProcessKind::Client, 9, 23, "a\nb"),
+                Process { kind: ProcessKind::Metadata, id: 1, address: None, version: None },
+            ],
+            ..Versions::default()
+        };
         assert_eq!(
             render(&versions),
             "versions: the cluster is at protocol 22; 'zabfs upgrade finish' raises it to 23\n  \

@@ -53,8 +53,10 @@ pub(crate) struct ZooKeeperFlags {
 impl ZooKeeperFlags {
     /// Resolves the addresses and reads the credentials. `None` if no port was asked for.
     pub(crate) fn options(&self) -> anyhow::Result<Option<ZooKeeperOptions>> {
-        let mut options = ZooKeeperOptions::default();
-        options.listen = self.zookeeper_listen.as_ref().map(address::to_listen_on).transpose()?;
+        let mut options = ZooKeeperOptions {
+            listen: self.zookeeper_listen.as_ref().map(address::to_listen_on).transpose()?,
+            ..ZooKeeperOptions::default()
+        };
         if let (Some(listen), Some(certificate), Some(key)) =
             (&self.zookeeper_tls_listen, &self.zookeeper_tls_cert, &self.zookeeper_tls_key)
         {

@@ -10,7 +10,7 @@ use protocol::text::escape;
 use protocol::transport::Resolver;
 
 /// Everything that a data server is told at its start.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct DataServerConfig {
     /// Its number, as in its certificate; also its CRUSH device id.
     pub id: DataServerId,
@@ -22,6 +22,8 @@ pub struct DataServerConfig {
     pub listen: SocketAddr,
     /// Addresses of the metadata servers.
     pub metadata: Vec<SocketAddr>,
+    /// Their host names, which are resolved again whenever this server reconnects.
+    pub resolver: Resolver,
     /// Failure domain: replicas of a group go to different ones.
     pub host: String,
     /// Bytes that it may hold; `None` takes what the file system has free.
@@ -48,16 +50,8 @@ impl DataServerConfig {
     pub const BOOT_ID_DEFAULT: &'static str = "/proc/sys/kernel/random/boot_id";
 
     /// Refuses impossible combinations with a sentence.
-    ///
-    /// # Errors
-    /// The sentence.
-    pub fn validate(&self) -> Result<(), String> {
-        self.validate_with(&Resolver::default())
-    }
-
-    /// Host names may stand in for addresses that are not known yet.
-    pub(crate) fn validate_with(&self, resolver: &Resolver) -> Result<(), String> {
-        if self.metadata.is_empty() && resolver.is_empty() {
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if self.metadata.is_empty() && self.resolver.is_empty() {
             return Err("a data server needs the address of at least one metadata server".to_owned());
         }
         if !(1000..=60_000).contains(&self.session_timeout_ms) {
@@ -103,6 +97,7 @@ mod tests {
             boot_id: DataServerConfig::BOOT_ID_DEFAULT.into(),
             store_memory_bytes: DataServerConfig::STORE_MEMORY_BYTES_DEFAULT,
             scrub_every: ScrubIntervals::default(),
+            resolver: Default::default(),
         }
     }
 

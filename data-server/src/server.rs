@@ -83,41 +83,26 @@ pub async fn run(
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    run_with_resolver(config, Resolver::default(), ready, shutdown).await
-}
-
-/// As [`run`], for metadata servers that have host names: these are resolved again whenever the server reconnects.
-///
-/// # Errors
-/// As there.
-pub async fn run_with_resolver(
-    config: DataServerConfig,
-    resolver: Resolver,
-    ready: oneshot::Sender<SocketAddr>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), ServerError> {
-    run_boxed(config, resolver, ready, Box::pin(shutdown)).await
+    run_boxed(config, ready, Box::pin(shutdown)).await
 }
 
 /// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
 fn run_boxed(
     config: DataServerConfig,
-    resolver: Resolver,
     ready: oneshot::Sender<SocketAddr>,
     shutdown: LocalBoxFuture<'_, ()>,
 ) -> LocalBoxFuture<'_, Result<(), ServerError>> {
-    Box::pin(start_and_serve(config, resolver, ready, shutdown))
+    Box::pin(start_and_serve(config, ready, shutdown))
 }
 
 async fn start_and_serve(
     config: DataServerConfig,
-    resolver: Resolver,
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    config.validate_with(&resolver).map_err(ServerError::Config)?;
+    config.validate().map_err(ServerError::Config)?;
     let identity = Arc::new(identity(&config)?);
-    let endpoint = bind(&config, identity.clone())?.with_resolver(resolver.clone());
+    let endpoint = bind(&config, identity.clone())?.with_resolver(config.resolver.clone());
     let address = endpoint.local_addr();
     let (capacity_bytes, extent_files_max) = (config.capacity_bytes, allow_many_files());
     let store_config = StoreConfig { capacity_bytes, extent_files_max, ..StoreConfig::default() }
@@ -138,7 +123,7 @@ async fn start_and_serve(
     let (driver, proposals) = Driver::load(me, settings, store.clone(), Peers::new(endpoint.clone()))?;
     driver.scrub_every.set(config.scrub_every);
     driver.file_system.set(file_system(&config, &boot_id)?);
-    let watching = watchdog::watch(config.clone(), resolver, identity);
+    let watching = watchdog::watch(config.clone(), identity);
     driver.watermark.replace(watermark);
     let session = Session { config, clean, starts, endpoint: endpoint.clone(), address };
     let registrar = driver.clone();
@@ -337,7 +322,7 @@ async fn serve(driver: Rc<Driver>, connection: Connection, requests: Rc<RefCell<
                         channel_kind::DATA_CALLS => serve_rpc(channel, limits, handler).await,
                         _ => {
                             let plain = move |peer, request, payload| {
-                                handler(peer, DataCall::new(request, kind, None), payload)
+                                handler(peer, DataCall { request, form: kind, versioning: None }, payload)
                             };
                             serve_rpc(channel, limits, plain).await
                         }

@@ -21,7 +21,7 @@ const NOTICED_BEATS: u32 = 3;
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Watches the thread that runs this, until it is dropped.
-pub(crate) async fn watch(config: DataServerConfig, resolver: Resolver, identity: Arc<Identity>) {
+pub(crate) async fn watch(config: DataServerConfig, identity: Arc<Identity>) {
     let (signs, seen) = mpsc::sync_channel(1);
     let watching = move || {
         let first = config.session_timeout_ms / 1000 + NOTICED_BEATS;
@@ -34,7 +34,7 @@ pub(crate) async fn watch(config: DataServerConfig, resolver: Resolver, identity
             }
             // Again after twice the time: there may have been no leader.
             if silent.is_multiple_of(first) && (silent / first).is_power_of_two() {
-                complain(&config, &resolver, &identity, silent);
+                complain(&config, &identity, silent);
             }
         }
     };
@@ -50,14 +50,14 @@ pub(crate) async fn watch(config: DataServerConfig, resolver: Resolver, identity
     }
 }
 
-fn complain(config: &DataServerConfig, resolver: &Resolver, identity: &Arc<Identity>, seconds: u32) {
+fn complain(config: &DataServerConfig, identity: &Arc<Identity>, seconds: u32) {
     let why = format!(
         "it has been hanging for {seconds} s, most likely as the disk of {} does not answer; look after that (its cables, \
          'dmesg'). It goes on by itself when the disk does",
         config.dir.display()
     );
     // First, as the log may be on the same disk.
-    let told = tell(config, resolver, identity, why.clone());
+    let told = tell(config, identity, why.clone());
     tracing::error!("this data server serves nothing: {why}");
     if let Err(error) = told {
         tracing::warn!("the metadata cluster was not told so: {error}");
@@ -66,7 +66,6 @@ fn complain(config: &DataServerConfig, resolver: &Resolver, identity: &Arc<Ident
 
 fn tell(
     config: &DataServerConfig,
-    resolver: &Resolver,
     identity: &Arc<Identity>,
     why: String,
 ) -> Result<(), Box<dyn std::error::Error>> {
@@ -74,7 +73,7 @@ fn tell(
     LocalSet::new().block_on(&runtime, async {
         let transport = TransportConfig { accept_roles: Roles::NONE, ..TransportConfig::default() };
         let endpoint = Endpoint::bind(SocketAddr::new(config.listen.ip(), 0), identity.clone(), transport)?;
-        let endpoint = endpoint.with_resolver(resolver.clone());
+        let endpoint = endpoint.with_resolver(config.resolver.clone());
         Ok(tokio::time::timeout(PATIENCE, session::excuse(&endpoint, config, why)).await?)
     })
 }

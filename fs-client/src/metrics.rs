@@ -125,9 +125,10 @@ impl ZabFs {
             }
             let operations = self.waiting.stats().operations.clone();
             let files = nodes.into_iter().map(|(node, load)| (self.inode(node), load.per_second(interval)));
-            let mut activity = Activity::default();
-            activity.operations = operations.rates_since(&earlier, interval);
-            activity.files = monitor::busiest(files);
+            let mut activity = Activity {
+                operations: operations.rates_since(&earlier, interval),
+                files: monitor::busiest(files),
+            };
             earlier = operations;
             self.meta.report(activity, self.suggests_write_through(interval)).await;
         }

@@ -7,7 +7,7 @@
 use crate::connection::{self, Connection};
 use crate::early_mount::EarlyMount;
 use crate::exclusive::Exclusive;
-use crate::fs::{Behavior, FsConfig, PAGES_PATIENCE, WriteThroughScope, ZabFs};
+use crate::fs::{FsConfig, PAGES_PATIENCE, WriteThroughScope, ZabFs};
 use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
 use crate::meta::MetaConfig;
@@ -32,7 +32,7 @@ use tokio::sync::oneshot;
 /// How long users of a mount that is taken away have until their calls fail.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long an [early](RunOptions::early) mount waits for the cluster before it is made without.
+/// How long an [early](MountConfig::early) mount waits for the cluster before it is made without.
 const EARLY_AFTER: Duration = Duration::from_secs(5);
 
 /// Why a mount ended or did not start.
@@ -78,97 +78,37 @@ pub async fn run(
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
-    run_with_resolver(config, Resolver::default(), ready, shutdown).await
-}
-
-/// As [`run`], for metadata servers that have host names: these are resolved again whenever the mount reconnects.
-///
-/// # Errors
-/// As there.
-pub async fn run_with_resolver(
-    config: MountConfig,
-    resolver: Resolver,
-    ready: oneshot::Sender<()>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), RunError> {
-    run_with_options(config, RunOptions { resolver, ..RunOptions::default() }, ready, shutdown).await
-}
-
-/// Settings beside those of [`MountConfig`].
-#[derive(Clone, Default)]
-#[non_exhaustive]
-pub struct RunOptions {
-    /// As in [`run_with_resolver`].
-    pub resolver: Resolver,
-    /// What is cached.
-    pub cache: CacheOptions,
-    /// The flags of an ordinary user's mount. Root uses [`set_flags`](crate::remount::set_flags) instead. `relatime`
-    /// counts here for every user.
-    pub user_flags: FlagChanges,
-    /// Where what is left of dropped work is saved, instead of the default.
-    pub rescue_dir: Option<PathBuf>,
-    /// Whether to mount with the type `fuseblk` if that is possible. `None` stands for the cluster's setting.
-    pub fuseblk: Option<bool>,
-    /// Mounts although the cluster does not answer; calls wait for it then. The value stands for the cluster's setting `fuseblk`.
-    pub early: Option<bool>,
-    /// The locks, queues, barriers and services in `.zabfs` belong to the mounted directory, not to the whole cluster.
-    pub private_names: bool,
-    /// Whether one thread's asynchronous calls run in parallel. `None` allows it where io_uring keeps its positions then.
-    pub async_dio: Option<bool>,
-    /// `-o write_through=always`: descriptors for reading and writing use the page cache whoever opens them, in both cache modes.
-    /// `None` stands for the cluster's setting.
-    pub always_writes_through: Option<bool>,
-    /// `-o exclusive`. It has no effect on a snapshot, or with a read-only certificate.
-    pub exclusive: Option<Exclusive>,
-    /// For `zabfs snapshot run`: the snapshot to mount in place of the subtree.
-    #[doc(hidden)]
-    pub job: Option<JobSnapshot>,
-}
-
-/// As [`run`], with further settings.
-///
-/// # Errors
-/// As there.
-pub async fn run_with_options(
-    config: MountConfig,
-    options: RunOptions,
-    ready: oneshot::Sender<()>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), RunError> {
-    run_boxed(config, options, ready, Box::pin(shutdown)).await
+    run_boxed(config, ready, Box::pin(shutdown)).await
 }
 
 /// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
 fn run_boxed(
     config: MountConfig,
-    options: RunOptions,
     ready: oneshot::Sender<()>,
     shutdown: LocalBoxFuture<'_, ()>,
 ) -> LocalBoxFuture<'_, Result<(), RunError>> {
-    Box::pin(mount_and_serve(config, options, ready, shutdown))
+    Box::pin(mount_and_serve(config, ready, shutdown))
 }
 
 async fn mount_and_serve(
     config: MountConfig,
-    options: RunOptions,
     ready: oneshot::Sender<()>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
     let (waiting, timeout) = (Waiting::default(), config.options.request_timeout);
-    let mut starting = pin!(Session::start(&config, &options, &waiting));
-    let started = match options.early {
+    let mut starting = pin!(Session::start(&config, &waiting));
+    let started = match config.early {
         None => Some(starting.as_mut().await?),
         Some(_) => tokio::time::timeout(EARLY_AFTER, starting.as_mut()).await.ok().transpose()?,
     };
     let mut kernel = config.options.clone();
     kernel.read_only |= started.as_ref().is_some_and(|session| session.connection.read_only);
-    let as_block =
-        options.fuseblk.or(started.as_ref().map(|session| session.prefers_block)).or(options.early);
+    let as_block = config.fuseblk.or(started.as_ref().map(|session| session.prefers_block)).or(config.early);
     let (mountpoint, user_flags, async_dio) =
-        (config.mountpoint.clone(), options.user_flags, options.async_dio);
+        (config.mountpoint.clone(), config.user_flags, config.async_dio);
     // On a thread of its own: looking at a mount that is there already may take seconds.
     let mounting = tokio::task::spawn_blocking(move || {
-        Mount::establish_with(&mountpoint, &kernel, user_flags, as_block == Some(true), async_dio)
+        Mount::establish(&mountpoint, &kernel, user_flags, as_block == Some(true), async_dio)
     });
     let mount = mounting.await.map_err(std::io::Error::other)?;
     if let (Err(_), Some(session)) = (&mount, &started) {
@@ -231,7 +171,7 @@ struct Session {
 }
 
 impl Session {
-    async fn start(config: &MountConfig, options: &RunOptions, waiting: &Waiting) -> Result<Self, RunError> {
+    async fn start(config: &MountConfig, waiting: &Waiting) -> Result<Self, RunError> {
         let name = config.mountpoint.display().to_string();
         let (mut subtree, mut in_snapshot) = (config.subtree.trim_end_matches('/'), None);
         let connection = loop {
@@ -241,7 +181,7 @@ impl Session {
             };
             match Connection::open(
                 &config.identity,
-                options.resolver.clone(),
+                config.resolver.clone(),
                 session,
                 if subtree.is_empty() { "/" } else { subtree },
             )
@@ -252,17 +192,17 @@ impl Session {
                     let (live, rest) = subtree.rsplit_once("/.snap/").ok_or(error)?;
                     (subtree, in_snapshot) = (live, Some(rest));
                 }
-                Err(RunError::Cluster(why)) if options.early.is_some() && !is_revoked_message(&why) => {
+                Err(RunError::Cluster(why)) if config.early.is_some() && !is_revoked_message(&why) => {
                     tracing::warn!("still waiting for the cluster: {why}");
                 }
                 opened => break opened?,
             }
         };
-        let (meta, mut cache) = (connection.data.meta().clone(), options.cache);
+        let (meta, mut cache) = (connection.data.meta().clone(), config.cache);
         let settings = meta.settings().await;
         let settings =
             settings.map_err(|failure| RunError::Cluster(format!("cannot read its settings: {failure}")))?;
-        if options.private_names
+        if config.private_names
             && let Err(failure) = meta.use_private_names(connection.root).await
         {
             meta.close(connection::CLOSE_TIMEOUT).await;
@@ -280,11 +220,13 @@ impl Session {
             read_only: connection.read_only,
             host: os::host_name(),
             mountpoint: name,
+            relatime: config.user_flags.has_relatime(),
+            timeout: config.options.request_timeout,
         };
         let fs = ZabFs::new(meta, connection.data.clone(), fs_config, waiting.clone());
         fs.set_cache_options(&cache);
         let is_default = cache.kernel && !cache.write_through && settings.of(WRITE_THROUGH) == "always";
-        if options.always_writes_through.unwrap_or(is_default) {
+        if config.always_writes_through.unwrap_or(is_default) {
             tracing::info!("write_through=always");
             fs.set_write_through(WriteThroughScope::All);
         }
@@ -294,26 +236,22 @@ impl Session {
             fs.meta.close(connection::CLOSE_TIMEOUT).await;
             return Err(RunError::Subtree { path: config.subtree.clone(), why: errno.to_string() });
         }
-        if let Some(job) = &options.job
+        if let Some(job) = &config.job
             && let Err(errno) = fs.enter_job(job).await
         {
             fs.meta.close(connection::CLOSE_TIMEOUT).await;
             return Err(RunError::Subtree { path: format!("snapshot {}", job.id), why: errno.to_string() });
         }
         if let Some(exclusive) =
-            options.exclusive.as_ref().filter(|_| in_snapshot.is_none() && !connection.read_only)
+            config.exclusive.as_ref().filter(|_| in_snapshot.is_none() && !connection.read_only)
             && let Err(why) = exclusive.acquire(&fs.meta, connection.root).await
         {
             fs.meta.close(connection::CLOSE_TIMEOUT).await;
             return Err(RunError::Subtree { path: config.subtree.clone(), why });
         }
         let rescues = fs.engine.files.rescues();
-        rescues.enable(options.rescue_dir.clone(), connection.cluster());
+        rescues.enable(config.rescue_dir.clone(), connection.cluster());
         rescues.reminders().await.iter().for_each(|reminder| tracing::warn!("{reminder}"));
-        fs.set_behavior(Behavior {
-            relatime: options.user_flags.has_relatime(),
-            timeout: config.options.request_timeout,
-        });
         tokio::task::spawn_local(fs.clone().keep_last_known());
         Ok(Self { connection, fs, prefers_block: settings.of(FUSEBLK) == "on", monitoring: Vec::new() })
     }

@@ -3,6 +3,8 @@
 use crate::exclusive::Exclusive;
 use crate::fuse::MountOptions;
 use crate::mount_flags::FlagChanges;
+use crate::snapshot::JobSnapshot;
+use protocol::transport::Resolver;
 use protocol::units;
 use std::fmt;
 use std::net::SocketAddr;
@@ -48,7 +50,7 @@ const FIXED_AT_MOUNT: [&str; 27] = [
 ];
 
 /// Everything that a mount needs to know.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub struct MountConfig {
     /// Addresses of metadata servers.
     pub metadata: Vec<SocketAddr>,
@@ -62,6 +64,31 @@ pub struct MountConfig {
     pub session_timeout: Duration,
     /// What the kernel is told.
     pub options: MountOptions,
+    /// Resolves the host names of metadata servers again whenever the mount reconnects.
+    pub resolver: Resolver,
+    /// What is cached.
+    pub cache: CacheOptions,
+    /// The flags of an ordinary user's mount. Root uses [`set_flags`](crate::remount::set_flags) instead. `relatime`
+    /// counts here for every user.
+    pub user_flags: FlagChanges,
+    /// Where what is left of dropped work is saved, instead of the default.
+    pub rescue_dir: Option<PathBuf>,
+    /// Whether to mount with the type `fuseblk` if that is possible. `None` stands for the cluster's setting.
+    pub fuseblk: Option<bool>,
+    /// Mounts although the cluster does not answer; calls wait for it then. The value stands for the cluster's setting `fuseblk`.
+    pub early: Option<bool>,
+    /// The locks, queues, barriers and services in `.zabfs` belong to the mounted directory, not to the whole cluster.
+    pub private_names: bool,
+    /// Whether one thread's asynchronous calls run in parallel. `None` allows it where io_uring keeps its positions then.
+    pub async_dio: Option<bool>,
+    /// `-o write_through=always`: descriptors for reading and writing use the page cache whoever opens them, in both cache modes.
+    /// `None` stands for the cluster's setting.
+    pub always_writes_through: Option<bool>,
+    /// `-o exclusive`. It has no effect on a snapshot, or with a read-only certificate.
+    pub exclusive: Option<Exclusive>,
+    /// For `zabfs snapshot run`: the snapshot to mount in place of the subtree.
+    #[doc(hidden)]
+    pub job: Option<JobSnapshot>,
 }
 
 /// An option that cannot be.
@@ -87,14 +114,8 @@ pub enum OptionError {
 impl MountConfig {
     /// The defaults for a cluster, an identity and a mountpoint.
     pub fn new(metadata: Vec<SocketAddr>, identity: PathBuf, mountpoint: PathBuf) -> Self {
-        Self {
-            metadata,
-            identity,
-            mountpoint,
-            subtree: "/".to_owned(),
-            session_timeout: SESSION_TIMEOUT_DEFAULT,
-            options: MountOptions::default(),
-        }
+        let (subtree, session_timeout) = ("/".to_owned(), SESSION_TIMEOUT_DEFAULT);
+        Self { metadata, identity, mountpoint, subtree, session_timeout, ..Self::default() }
     }
 
     /// Applies the text after one `-o`: options separated by commas, later ones win.
@@ -169,30 +190,15 @@ pub struct OptionList<'a> {
 
 /// What an [`OptionList`] asks for beyond a [`MountConfig`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Remainder {
     /// For [`set_flags`](crate::remount::set_flags).
     pub flags: FlagChanges,
     /// One message for each option that has no effect.
     pub warnings: Vec<String>,
-    /// For [`RunOptions`](crate::mount::RunOptions).
-    pub cache: CacheOptions,
     /// Where the mount process is to serve its metrics.
     pub metrics_listen: Option<String>,
     /// For [`set_network_threads`](protocol::transport::set_network_threads), as it was typed.
     pub network_threads: Option<String>,
-    /// For [`RunOptions`](crate::mount::RunOptions).
-    pub rescue_dir: Option<PathBuf>,
-    /// Likewise.
-    pub fuseblk: Option<bool>,
-    /// For [`RunOptions`](crate::mount::RunOptions).
-    pub private_names: bool,
-    /// For [`RunOptions`](crate::mount::RunOptions).
-    pub async_dio: Option<bool>,
-    /// For [`RunOptions`](crate::mount::RunOptions).
-    pub always_writes_through: Option<bool>,
-    /// For [`RunOptions`](crate::mount::RunOptions).
-    pub exclusive: Option<Exclusive>,
 }
 
 /// Whether a mount may defer work (`docs/use/CACHING.md`).
@@ -207,7 +213,6 @@ pub enum CacheMode {
 
 /// What a mount does when deferred work is dropped with its session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ErrorMode {
     /// It refuses changes and syncs until it is resumed, as ext4 does after an error in its journal.
     #[default]
@@ -248,7 +253,6 @@ impl FromStr for CacheMode {
 
 /// What a mount caches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CacheOptions {
     /// The cache is sized to keep the mount process below this many bytes. Data in flight and mapped pages come on top.
     pub memory_bytes: u64,
@@ -351,10 +355,10 @@ impl<'a> OptionList<'a> {
             }
         }
         if self.synchronous().is_some() {
-            remainder.always_writes_through.get_or_insert(false);
+            config.always_writes_through.get_or_insert(false);
         }
         if let Some(option) = self.synchronous()
-            && remainder.cache.mode.replace(CacheMode::Strict) == Some(CacheMode::Full)
+            && config.cache.mode.replace(CacheMode::Strict) == Some(CacheMode::Full)
         {
             remainder
                 .warnings
@@ -391,9 +395,9 @@ impl<'a> OptionList<'a> {
         remainder: &mut Remainder,
     ) -> Result<(), OptionError> {
         if let "write_through" | "write_through=always" | "nowrite_through" = option {
-            remainder.always_writes_through = Some(option == "write_through=always");
+            config.always_writes_through = Some(option == "write_through=always");
         }
-        if remainder.cache.apply(option)? {
+        if config.cache.apply(option)? {
             return Ok(());
         }
         if let Some(address) = option.strip_prefix("metrics_listen=") {
@@ -405,24 +409,24 @@ impl<'a> OptionList<'a> {
             return Ok(());
         }
         if let "fuseblk" | "nofuseblk" = option {
-            remainder.fuseblk = Some(option == "fuseblk");
+            config.fuseblk = Some(option == "fuseblk");
             return Ok(());
         }
         if let "async_dio" | "noasync_dio" = option {
-            remainder.async_dio = Some(option == "async_dio");
+            config.async_dio = Some(option == "async_dio");
             return Ok(());
         }
         if let "private_names" | "noprivate_names" = option {
-            remainder.private_names = option == "private_names";
+            config.private_names = option == "private_names";
             return Ok(());
         }
         if let Some(name) = option.strip_prefix("exclusive=").or((option == "exclusive").then_some("")) {
-            remainder.exclusive.get_or_insert_default().name = name.to_owned();
+            config.exclusive.get_or_insert_default().name = name.to_owned();
             return Ok(());
         }
         if let Some(holder) = option.strip_prefix("holder=") {
             let wrong = || OptionError::Value { option: option.to_owned(), wanted: "'exclusive' before it" };
-            remainder.exclusive.as_mut().ok_or_else(wrong)?.holder = holder.to_owned();
+            config.exclusive.as_mut().ok_or_else(wrong)?.holder = holder.to_owned();
             return Ok(());
         }
         if let Some(path) = option.strip_prefix("rescue_dir=") {
@@ -430,7 +434,7 @@ impl<'a> OptionList<'a> {
                 option: option.to_owned(),
                 wanted: "an absolute path on a local disk",
             };
-            remainder.rescue_dir = Some(path.starts_with('/').then(|| path.into()).ok_or_else(wrong)?);
+            config.rescue_dir = Some(path.starts_with('/').then(|| path.into()).ok_or_else(wrong)?);
             return Ok(());
         }
         match config.apply_one(option) {
@@ -522,7 +526,8 @@ mod tests {
         let text =
             r#"default_permissions,comment=systemd.automount,comment="a,ro",user=alice,owner,X-mount.mkdir"#;
         let remainder = OptionList::new([text], false).for_mount(&mut mount);
-        assert_eq!((mount, remainder), (config(), Ok(Remainder::default())));
+        assert_eq!((mount.options, mount.cache), (config().options, config().cache));
+        assert_eq!(remainder, Ok(Remainder::default()));
         assert_eq!(split(r#",a="b,c"#).collect::<Vec<_>>(), [r#"a="b"#, "c"]);
     }
 
@@ -536,9 +541,11 @@ mod tests {
     }
 
     #[test]
-    fn cache_options_are_beside_the_configuration() {
-        let cache =
-            |text| OptionList::new([text], false).for_mount(&mut config()).map(|remainder| remainder.cache);
+    fn cache_options_are_applied() {
+        let cache = |text| {
+            let mut config = config();
+            OptionList::new([text], false).for_mount(&mut config).map(|_| config.cache)
+        };
         assert_eq!(
             cache("ro"),
             Ok(CacheOptions {
@@ -576,8 +583,9 @@ mod tests {
             ("cache=full,dirsync", CacheMode::Strict, 1),
             ("sync,cache=full,async", CacheMode::Full, 0),
         ] {
-            let remainder = OptionList::new([text], false).for_mount(&mut config()).expect("all known");
-            assert_eq!((remainder.cache.mode, remainder.warnings.len()), (Some(mode), warnings), "{text}");
+            let mut config = config();
+            let remainder = OptionList::new([text], false).for_mount(&mut config).expect("all known");
+            assert_eq!((config.cache.mode, remainder.warnings.len()), (Some(mode), warnings), "{text}");
         }
     }
 
@@ -590,8 +598,9 @@ mod tests {
             ("write_through=always,nowrite_through", Some(false)),
             ("sync,write_through=always", Some(true)),
         ] {
-            let remainder = OptionList::new([text], false).for_mount(&mut config()).expect("all known");
-            assert_eq!(remainder.always_writes_through, chosen, "{text}");
+            let mut config = config();
+            OptionList::new([text], false).for_mount(&mut config).expect("all known");
+            assert_eq!(config.always_writes_through, chosen, "{text}");
         }
     }
 

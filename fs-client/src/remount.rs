@@ -15,7 +15,6 @@ const WRITE_PROBE: &str = "user.zabfs.remount-write-probe";
 
 /// Why a remount failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RemountError {
     /// The mountpoint cannot be resolved.
     #[error(transparent)]

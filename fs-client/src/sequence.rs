@@ -38,11 +38,6 @@ impl SequenceWindow {
         self.outstanding.first().copied().unwrap_or(self.next)
     }
 
-    /// If every number has its final answer: how many were given out so far.
-    pub fn when_idle(&self) -> Option<u64> {
-        self.outstanding.is_empty().then_some(self.next)
-    }
-
     /// Numbers without a final answer.
     pub fn outstanding(&self) -> usize {
         self.outstanding.len()

@@ -78,7 +78,6 @@ pub trait Machine {
 
 /// A rare order of events that the mount handles, and that the kernel's model cannot see. Tests demand a run that meets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Race {
     /// The kernel's size was corrected while a write that raises it was under way.
     CorrectionDuringGrowth,

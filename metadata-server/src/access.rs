@@ -149,7 +149,7 @@ pub(crate) fn certify(
         };
         certificates.push((holder, certificate.map_err(refused)?));
     }
-    Ok(Joined::new(certificates, servers))
+    Ok(Joined { certificates, servers })
 }
 
 /// Serves one request of the connection numbered `client`.

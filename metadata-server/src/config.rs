@@ -30,6 +30,13 @@ pub struct MetadataServerConfig {
     pub space_reserve: u64,
     /// The last run ended with [`StateKept`](crate::server::ServerError::StateKept).
     pub state_is_damaged: bool,
+    /// The voters' addresses as they are announced. They take the place of those in [`Self::voters`], except that this server
+    /// binds its own entry there. Host names are resolved again whenever a connection is lost.
+    pub addresses: BTreeMap<MetadataServerId, protocol::transport::HostPort>,
+    /// Most read leases of all sessions together.
+    pub leases_max: usize,
+    /// Where and how to serve ZooKeeper clients; `None` opens no port.
+    pub zookeeper: Option<crate::server::ZooKeeperOptions>,
 }
 
 impl MetadataServerConfig {

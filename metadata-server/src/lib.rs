@@ -21,7 +21,7 @@
 
 mod access;
 pub mod backup;
-mod cluster;
+pub mod cluster;
 pub mod config;
 pub mod core;
 mod damage;
@@ -38,7 +38,7 @@ mod replica;
 pub mod server;
 pub mod state;
 mod superseded;
-mod tree;
+pub mod tree;
 pub mod trims;
 
 pub use config::MetadataServerConfig;

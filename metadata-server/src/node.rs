@@ -334,7 +334,7 @@ impl Node {
     /// A verified peer opened a connection; what it is told unasked goes to `pushes`.
     pub fn connected(&mut self, client: ClientId, connection: Connection, pushes: mpsc::Sender<Push>) {
         let (peer, address) = (connection.peer().clone(), connection.remote_address());
-        self.core.handle_connected_within(client, peer, connection.scope(), address);
+        self.core.handle_connected(client, peer, connection.scope(), address);
         self.links.insert(client, Link { connection, pushes, notices: None });
     }
 
@@ -392,7 +392,7 @@ impl Node {
         let (now, request) = (self.now(), call.request.clone());
         self.last_join += 1;
         self.joins.insert(self.last_join, call);
-        self.core.handle_rejoin(self.last_join, request, certificates, &mut self.quorum, now);
+        self.core.handle_join(self.last_join, request, certificates, &mut self.quorum, now);
         self.carry_out();
     }
 

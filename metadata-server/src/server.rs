@@ -109,7 +109,7 @@ pub async fn run(
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
-    run_with_addresses(config, BTreeMap::new(), ready, shutdown).await
+    run_boxed(config, ready, Box::pin(shutdown)).await
 }
 
 /// The address that the membership stored in `dir` has for server `id`: `None` if the directory is new, or the server is no
@@ -122,72 +122,24 @@ pub fn stored_address(dir: &Path, id: MetadataServerId) -> Result<Option<HostPor
     Ok(membership.and_then(|membership| membership.addresses.get(&zab::PeerId(id.0))?.parse().ok()))
 }
 
-/// As [`run`], with the voters' `addresses` as they are announced. They take the place of those in
-/// [`voters`](MetadataServerConfig::voters), except that this server binds its own entry there. Host names are resolved again
-/// whenever a connection is lost.
-///
-/// # Errors
-/// As there.
-pub async fn run_with_addresses(
-    config: MetadataServerConfig,
-    addresses: BTreeMap<MetadataServerId, HostPort>,
-    ready: oneshot::Sender<SocketAddr>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), ServerError> {
-    run_with_options(config, ServerOptions { addresses, ..ServerOptions::default() }, ready, shutdown).await
-}
-
-/// Settings beside those of [`MetadataServerConfig`].
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct ServerOptions {
-    /// As in [`run_with_addresses`].
-    pub addresses: BTreeMap<MetadataServerId, HostPort>,
-    /// Most read leases of all sessions together.
-    pub leases_max: usize,
-    /// Where and how to serve ZooKeeper clients; `None` opens no port.
-    pub zookeeper: Option<ZooKeeperOptions>,
-}
-
-impl Default for ServerOptions {
-    fn default() -> Self {
-        Self { addresses: BTreeMap::new(), leases_max: crate::core::LEASES_MAX_DEFAULT, zookeeper: None }
-    }
-}
-
-/// As [`run`], with further settings.
-///
-/// # Errors
-/// As there.
-pub async fn run_with_options(
-    config: MetadataServerConfig,
-    options: ServerOptions,
-    ready: oneshot::Sender<SocketAddr>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), ServerError> {
-    run_boxed(config, options, ready, Box::pin(shutdown)).await
-}
-
 /// Neither generic nor `async`, so that this crate compiles the future, and its callers do not.
 fn run_boxed(
     config: MetadataServerConfig,
-    options: ServerOptions,
     ready: oneshot::Sender<SocketAddr>,
     shutdown: LocalBoxFuture<'_, ()>,
 ) -> LocalBoxFuture<'_, Result<(), ServerError>> {
-    Box::pin(start_and_serve(config, options, ready, shutdown))
+    Box::pin(start_and_serve(config, ready, shutdown))
 }
 
 async fn start_and_serve(
     config: MetadataServerConfig,
-    options: ServerOptions,
     ready: oneshot::Sender<SocketAddr>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServerError> {
     let (id, dir, reserve) = (config.id, config.dir.clone(), config.space_reserve);
     superseded(&dir).map_or(Ok(()), |why| Err(ServerError::Config(why.to_owned())))?;
-    let ports = options.zookeeper.as_ref().map(Ports::bind).transpose().map_err(ServerError::Config)?;
-    let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config, &options)?;
+    let ports = config.zookeeper.as_ref().map(Ports::bind).transpose().map_err(ServerError::Config)?;
+    let MetadataServer { quorum, endpoint, driver, node, trims } = MetadataServer::start(config)?;
     let stopped = node.borrow().stopped.clone();
     // Not all at the same time: two that find damage at once are no quorum any more.
     let first_scrub = SCRUB_EVERY / 3 * (1 + quorum.rank() % 3);
@@ -272,8 +224,8 @@ const REQUESTS_MAX: usize = 4096;
 const ALL_REQUESTS_MAX: usize = 2048;
 
 impl MetadataServer {
-    fn start(config: MetadataServerConfig, options: &ServerOptions) -> Result<Self, ServerError> {
-        let addresses = &options.addresses;
+    fn start(config: MetadataServerConfig) -> Result<Self, ServerError> {
+        let addresses = &config.addresses;
         config.validate().map_err(ServerError::Config)?;
         let unusable = |why: String| ServerError::Identity { dir: config.identity.clone(), why };
         let identity = Identity::load(&config.identity).map_err(|e| unusable(e.to_string()))?;
@@ -313,11 +265,9 @@ impl MetadataServer {
             tickets: TicketSecret(random_bytes().map_err(|e| storage_error(&e))?),
         };
         let (file, mut core) = open_state(&mut storage, &core).map_err(|e| storage_error(&e))?;
-        core.set_leases_max(options.leases_max);
+        core.set_leases_max(config.leases_max);
         core.set_turn_rows(crate::core::TURN_ROWS_DEFAULT);
         core.set_version(Version::own());
-        core.keep_journal();
-        core.record_terms();
         if let Some(Output::Fatal(why)) = core.poll_output() {
             return Err(ServerError::Storage(why));
         }
@@ -608,9 +558,6 @@ async fn push<M: Serialize>(connection: Connection, kind: u8, mut waiting: mpsc:
         }
     }
 }
-
-/// Ids and addresses of metadata servers, as a cluster file lists them.
-pub type Voters = BTreeMap<MetadataServerId, SocketAddr>;
 
 /// What a new directory knows of its cluster: what the cluster file says.
 fn first_membership(peers: &BTreeMap<zab::PeerId, String>) -> zab::Membership {

@@ -90,11 +90,11 @@ impl DataServers {
             };
             answer.map_err(|error| error.to_string())
         };
-        let silent = |why| TrimFailed { silent: Some(server), why };
+        let silent = |why| TrimFailed::Silent(server, why);
         let answer = tokio::time::timeout(TRIM_TIMEOUT, asked).await;
-        let answer = answer.map_err(|_| silent(format!("data server {server} does not answer")))?;
+        let answer = answer.map_err(|_| silent("the call has timed out".to_owned()))?;
         let (response, _) = answer.map_err(silent)?;
-        response.map_err(|error| TrimFailed { silent: None, why: format!("data server {server}: {error}") })
+        response.map_err(|error| TrimFailed::Refused(server, error))
     }
 
     async fn client(&self, server: DataServerId, address: SocketAddr) -> Result<Client, String> {

@@ -299,7 +299,7 @@ impl Rig {
             fingerprint: Fingerprint([0; 32]),
         };
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        self.core.handle_connected(self.asked, Arc::new(identity), address);
+        self.core.handle_connected(self.asked, Arc::new(identity), &Default::default(), address);
         self.asked
     }
 

@@ -81,6 +81,9 @@ impl Cluster {
             leader_lease,
             space_reserve: self.reserve,
             state_is_damaged: false,
+            addresses: Default::default(),
+            leases_max: metadata_server::core::LEASES_MAX_DEFAULT,
+            zookeeper: None,
         };
         let (ready, is_ready) = oneshot::channel();
         let (stop, stopped) = oneshot::channel::<()>();

@@ -50,7 +50,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The settings of a server.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Options {
     /// With it, clients must begin with STARTTLS.
     pub tls: Option<TlsAcceptor>,
@@ -64,7 +63,6 @@ pub struct Options {
 
 /// Where clients connect.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Listener {
     /// A TCP port.
     Tcp(TcpListener),

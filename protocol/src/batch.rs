@@ -30,7 +30,6 @@ pub const NUMBERS: u64 = 4096;
 
 /// Changes, then returns, then requests for leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Batch {
     /// In order. If one fails, the batch has no effect.
     pub changes: Vec<Deferred>,
@@ -44,7 +43,6 @@ pub struct Batch {
 
 /// A change that has returned to its caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Deferred {
     /// A change of names or attributes, an inline write, or what [terms](crate::terms) allow.
     pub op: WriteOp,
@@ -54,16 +52,8 @@ pub struct Deferred {
     pub created: Option<InodeId>,
 }
 
-impl Deferred {
-    /// A change with these fields.
-    pub fn new(op: WriteOp, time: Timestamp, created: Option<InodeId>) -> Self {
-        Self { op, time, created }
-    }
-}
-
 /// A synchronous change of a name that follows a batch in its transaction. Since [`TAILS`](crate::version::TAILS).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Tail {
     /// A change for which [`changes_names`] holds. It must hold for none in the batch.
     pub op: WriteOp,
@@ -73,18 +63,6 @@ pub struct Tail {
     pub preconditions: Vec<Precondition>,
     /// A reserved number for the file that it creates. The session asks for the lease on that file.
     pub created: Option<InodeId>,
-}
-
-impl Tail {
-    /// A tail with these fields.
-    pub fn new(
-        op: WriteOp,
-        qualifier: Option<Qualifier>,
-        preconditions: Vec<Precondition>,
-        created: Option<InodeId>,
-    ) -> Self {
-        Self { op, qualifier, preconditions, created }
-    }
 }
 
 /// Whether a change creates, removes or moves a name.
@@ -101,7 +79,6 @@ pub fn changes_names(op: &WriteOp) -> bool {
 
 /// The answer to a [`Batch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Batched {
     /// Its place among the session's grants and updates.
     pub stamp: Stamp,
@@ -121,7 +98,6 @@ pub struct Batched {
 
 /// A write-behind lease, with what the holder needs to predict its changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Grant {
     /// The inode's attributes.
     pub attr: Attr,

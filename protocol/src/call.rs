@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 /// A request, and its place in a queue if it has waited before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Call {
     /// The request.
     pub request: Request,
@@ -86,7 +85,6 @@ impl From<MetaRequest> for Call {
 
 /// What a session asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// Any but backups and reads at a revision → [`Reply::Meta`]; a write → [`Reply::Changed`] or [`Reply::Queued`].
     Meta(MetaRequest),
@@ -241,7 +239,6 @@ pub enum Request {
 
 /// A successful answer to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(clippy::large_enum_variant, reason = "short-lived, and boxing the common answers would cost more")]
 pub enum Reply {
     /// The answer to a [`MetaRequest`].
@@ -311,7 +308,6 @@ pub type Response = Result<Reply, MetaError>;
 
 /// What a metadata server sends without being asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Notice {
     /// A push. [`Push::Settle`] asks for an exclusive lease to be downgraded, [`Push::RecallHold`] for any write lease
     /// to be returned.
@@ -334,7 +330,6 @@ pub enum Notice {
 
 /// A place in the queue of an inode. It is void on any other attachment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct QueueTicket {
     /// The inode; 0 while the leader waits for a session to reassert its leases.
     pub inode: InodeId,
@@ -342,16 +337,8 @@ pub struct QueueTicket {
     pub number: u64,
 }
 
-impl QueueTicket {
-    /// A ticket with these fields.
-    pub fn new(inode: InodeId, number: u64) -> Self {
-        Self { inode, number }
-    }
-}
-
 /// Why a call has to wait.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Queued {
     /// Its place.
     pub ticket: QueueTicket,
@@ -359,11 +346,4 @@ pub struct Queued {
     pub session: SessionId,
     /// That session's client; empty if the session has ended.
     pub client: ClientInfo,
-}
-
-impl Queued {
-    /// An answer with these fields.
-    pub fn new(ticket: QueueTicket, session: SessionId, client: ClientInfo) -> Self {
-        Self { ticket, session, client }
-    }
 }

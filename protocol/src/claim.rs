@@ -13,7 +13,6 @@ pub const PROCESS_SEPARATOR: char = '\0';
 
 /// A change of a file's claim, for the server of this name. One that is fenced gets `EBUSY`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Step {
     /// It is about to lock the file. If it has the claim, this session gets it.
     Announce(String),

@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 /// A request with what refines it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DataCall {
     /// The request.
     pub request: DataRequest,
@@ -22,13 +21,6 @@ pub struct DataCall {
     pub form: u8,
     /// What it has to do with snapshots, stripes or syncs.
     pub versioning: Option<Versioning>,
-}
-
-impl DataCall {
-    /// A call with these fields.
-    pub fn new(request: DataRequest, form: u8, versioning: Option<Versioning>) -> Self {
-        Self { request, form, versioning }
-    }
 }
 
 impl From<DataRequest> for DataCall {
@@ -39,7 +31,6 @@ impl From<DataRequest> for DataCall {
 
 /// What a request has to do with snapshots, stripes or syncs. A snapshot is known by its revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Versioning {
     /// A write, a zeroing or a trim saves what it changes under this stamp, which is not 0.
     Stamp(u64),
@@ -77,7 +68,6 @@ impl Versioning {
 
 /// The source of a [`Versioning::Revert`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Revert {
     /// The snapshot.
     pub snapshot: u64,
@@ -107,7 +97,6 @@ pub fn stamp_floor_key(file: InodeId) -> SessionId {
 
 /// The snapshots that a file has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Pruning {
     /// The file.
     pub inode: InodeId,
@@ -119,16 +108,8 @@ pub struct Pruning {
     pub fence: MapEpoch,
 }
 
-impl Pruning {
-    /// A pruning with these fields.
-    pub fn new(inode: InodeId, snapshots: Vec<u64>, revision: u64, fence: MapEpoch) -> Self {
-        Self { inode, snapshots, revision, fence }
-    }
-}
-
 /// A question about a range of a file in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Survey {
     /// The range, with the snapshot's truncations and ticket.
     pub range: FileRange,
@@ -138,16 +119,8 @@ pub struct Survey {
     pub question: Question,
 }
 
-impl Survey {
-    /// A survey with these fields.
-    pub fn new(range: FileRange, snapshot: u64, question: Question) -> Self {
-        Self { range, snapshot, question }
-    }
-}
-
 /// What a [`Survey`] asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Question {
     /// Where it has data.
     Data,
@@ -162,7 +135,6 @@ pub enum Question {
 
 /// The answer to a [`Survey`], of one placement group or of all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Findings {
     /// The bytes that were asked for, and how far the answer goes.
     pub stored: Stored,
@@ -171,11 +143,6 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Findings with these fields.
-    pub fn new(stored: Stored, freed: Vec<(u64, u64)>) -> Self {
-        Self { stored, freed }
-    }
-
     /// Combines the answers of several groups for a range that ends at `end`.
     pub fn merge(groups: Vec<Self>, end: u64) -> Self {
         let (stored, freed): (Vec<_>, Vec<_>) =

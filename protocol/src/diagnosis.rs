@@ -7,7 +7,6 @@ use std::fmt;
 
 /// The meaning of a warning in the status. Most warnings are only advice, and have no code.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Code {
     /// A process has seen metadata that the leader lacks.
     Outdated,
@@ -25,7 +24,6 @@ pub enum Code {
 
 /// The warnings of one status that have a code, each with its sentence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Codes(pub Vec<(String, Code)>);
 
 impl Codes {
@@ -48,7 +46,6 @@ impl Codes {
 
 /// Something that is not as it should be. It displays as in [`ClusterStatus::problems`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Problem<'a> {
     /// No metadata server leads.
     NoLeader,

@@ -15,7 +15,6 @@ pub const UNRESPONSIVE_MS: u64 = 1_700;
 
 /// The answer to [`Request::RenewPrimaryLease`](crate::call::Request::RenewPrimaryLease).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PrimaryLease {
     /// The lease counts only with a map that is at least this new.
     pub map_epoch: MapEpoch,
@@ -23,17 +22,9 @@ pub struct PrimaryLease {
     pub cluster_version: u16,
 }
 
-impl PrimaryLease {
-    /// A lease with these fields.
-    pub fn new(map_epoch: MapEpoch, cluster_version: u16) -> Self {
-        Self { map_epoch, cluster_version }
-    }
-}
-
 /// A request to make a member certain again that was only away, so that it can take over. The primary asks; if there is
 /// none, the member itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Reinstatement {
     /// The group.
     pub pg: PgId,
@@ -41,11 +32,4 @@ pub struct Reinstatement {
     pub version: u64,
     /// The uncertain member.
     pub server: DataServerId,
-}
-
-impl Reinstatement {
-    /// A request with these fields.
-    pub fn new(pg: PgId, version: u64, server: DataServerId) -> Self {
-        Self { pg, version, server }
-    }
 }

@@ -24,7 +24,6 @@ pub fn key_digest(key: &[u8]) -> [u8; 32] {
 
 /// A request to the leader. A *storage machine* is one that has joined with a server, and asks with any of its certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// Records the sender's certificate, which a restored cluster may not know. The server fills it in from the connection →
     /// [`Reply::Done`]
@@ -98,7 +97,6 @@ impl Request {
 
 /// A store that changes its machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Adoption {
     /// The number of its data server.
     pub server: u32,
@@ -114,7 +112,6 @@ pub struct Adoption {
 
 /// The cluster's view of a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum StoreState {
     /// Its data server runs on this host.
     Alive(String),
@@ -129,7 +126,6 @@ pub enum StoreState {
 
 /// What is about to be stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Shutdown {
     /// The servers of the sender's machine.
     Machine,
@@ -141,7 +137,6 @@ pub enum Shutdown {
 
 /// A successful answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// It is committed.
     Done,
@@ -170,8 +165,7 @@ pub enum Reply {
 }
 
 /// What a certificate of a joined machine says.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     /// Without the revision of the join.
     pub holder: Holder,
@@ -182,16 +176,8 @@ pub struct Certificate {
     pub issuer: u32,
 }
 
-/// Shows what a message carries, which the issuer is no part of.
-impl std::fmt::Debug for Certificate {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Certificate").field("holder", &self.holder).field("expires", &self.expires).finish()
-    }
-}
-
 /// What machines follow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Orders {
     /// The cluster's settings.
     pub settings: Values,
@@ -201,7 +187,6 @@ pub struct Orders {
 
 /// The names of the machines that run servers, as far as they are known.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Hosts {
     /// Of metadata servers.
     pub metadata: BTreeMap<MetadataServerId, String>,
@@ -211,7 +196,6 @@ pub struct Hosts {
 
 /// Something that has happened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Event {
     /// They count from 1.
     pub number: u64,
@@ -227,7 +211,6 @@ pub struct Event {
 
 /// Quotas, the trash and backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Usage {
     /// The first quotas.
     pub quotas: Vec<quota::Report>,

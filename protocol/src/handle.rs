@@ -7,7 +7,6 @@ const WRITING_TAG: u64 = 0x7a77;
 
 /// Why a session has a file open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Purpose {
     /// To read or write it.
     Access,

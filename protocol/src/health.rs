@@ -7,7 +7,6 @@ pub const REPORTED_SYNC_MS: u32 = 20;
 
 /// It holds for a few seconds, and is repeated as long as it is true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Report {
     /// Of a data server: each of its last syncs took so many milliseconds, beside the time for its bytes.
     SlowSyncs(u32),

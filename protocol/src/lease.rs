@@ -75,7 +75,6 @@ impl Sub for Parts {
 
 /// Linearizable reads that ask for leases. All but `Entries` and `Open` wait for another session's exclusive lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Fetch {
     /// One item.
     Attributes(InodeId),
@@ -117,7 +116,6 @@ pub enum Fetch {
 
 /// An inode, and the parts of a read lease that are granted on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Item {
     /// Its attributes.
     pub attr: Attr,
@@ -159,7 +157,6 @@ impl Item {
 
 /// What every grant carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Stamp {
     /// Its place among the session's grants and recalls.
     pub number: u64,
@@ -171,7 +168,6 @@ pub struct Stamp {
 
 /// The answer to a [`Fetch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Fetched {
     /// Of the grants.
     pub stamp: Stamp,
@@ -185,7 +181,6 @@ pub struct Fetched {
 
 /// What a session's own change did to inodes that it has leased. The body lease on each ends unless it is granted again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Update {
     /// Of the grants.
     pub stamp: Stamp,
@@ -202,7 +197,6 @@ pub type Target = (InodeId, FileKind, u64);
 
 /// The answer to a renewal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Renewed {
     /// A [`MetaReply::Session`].
     pub session: MetaReply,
@@ -212,16 +206,8 @@ pub struct Renewed {
     pub limit: u32,
 }
 
-impl Renewed {
-    /// An answer with these fields.
-    pub fn new(session: MetaReply, recalled: u64, limit: u32) -> Self {
-        Self { session, recalled, limit }
-    }
-}
-
 /// Parts of a read lease that were granted up to a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Recall {
     /// The inode.
     pub inode: InodeId,
@@ -231,16 +217,8 @@ pub struct Recall {
     pub number: u64,
 }
 
-impl Recall {
-    /// A recall with these fields.
-    pub fn new(inode: InodeId, parts: Parts, number: u64) -> Self {
-        Self { inode, parts, number }
-    }
-}
-
 /// Read leases that a session gives up, recalled or not.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Release {
     /// Handles that were opened under a name lease. They are registered first.
     pub open: Vec<(InodeId, u64)>,
@@ -254,7 +232,6 @@ pub struct Release {
 
 /// What a session may do to a file's chunks. Each mode includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum WriteMode {
     /// Nothing.
     #[default]
@@ -269,7 +246,6 @@ pub enum WriteMode {
 
 /// The next state of a session's write lease. A session has one change per inode in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LeaseChange {
     /// The file.
     pub inode: InodeId,
@@ -296,7 +272,6 @@ impl LeaseChange {
 
 /// Appends that are not committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Appended {
     /// Newest truncation that the data operations carried.
     pub truncate_seq: u64,
@@ -306,16 +281,8 @@ pub struct Appended {
     pub allocated: i64,
 }
 
-impl Appended {
-    /// Appends with these fields.
-    pub fn new(truncate_seq: u64, end: u64, allocated: i64) -> Self {
-        Self { truncate_seq, end, allocated }
-    }
-}
-
 /// A session's write lease on a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct WriteGrant {
     /// Its mode.
     pub mode: WriteMode,

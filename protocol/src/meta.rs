@@ -47,8 +47,6 @@ pub use write::{NewNode, REACH_MAX, RenameMode, SetAttr, SetTime, WriteOp, Xattr
 
 /// Default session timeout in milliseconds.
 pub const SESSION_TIMEOUT_MS_DEFAULT: u32 = 10_000;
-/// Milliseconds that a lease in [`MetaReply::Seen`] would last. No server grants one: see [`lease`](crate::lease).
-pub const LEASE_MS: u64 = 50;
 /// Most replies that a session may leave unacknowledged.
 pub const REPLIES_MAX: u64 = 4096;
 /// Largest value of an extended attribute in bytes, as the kernel allows.

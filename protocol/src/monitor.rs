@@ -37,7 +37,6 @@ pub fn maintenance_warning(host: &str) -> String {
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// What the session's mount has done lately → [`Reply::Done`]
     Report(Activity),
@@ -82,7 +81,6 @@ pub enum Request {
 
 /// A successful answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "see the requests")]
 pub enum Reply {
     Done,
@@ -102,7 +100,6 @@ pub enum Reply {
 
 /// The space of one metadata server's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct StateSize {
     /// What its file takes on the disk.
     pub bytes: u64,
@@ -114,7 +111,6 @@ pub struct StateSize {
 
 /// The snapshots of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Snapshots {
     /// All but those that are being deleted.
     pub count: u32,
@@ -127,7 +123,6 @@ pub struct Snapshots {
 
 /// The ZooKeeper clients of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ZooKeeper {
     /// Their sessions, with or without a connection.
     pub sessions: u64,
@@ -137,7 +132,6 @@ pub struct ZooKeeper {
 
 /// The requests that one mount has answered, per second.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Activity {
     /// By the names of FUSE.
     pub operations: Operations,
@@ -156,7 +150,6 @@ impl Activity {
 
 /// Requests and the bytes that they moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the names say it")]
 pub struct Load {
     pub requests: u64,
@@ -211,7 +204,6 @@ pub(crate) fn per_second(count: u64, interval: Duration) -> u64 {
 
 /// Which optional parts of an [`Overview`] are wanted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Query {
     /// The map, unless it has this epoch.
     pub map_unless: Option<MapEpoch>,
@@ -223,7 +215,6 @@ pub struct Query {
 
 /// What the leader knows beyond the [status](crate::meta::ClusterStatus).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Overview {
     /// The leader's wall clock.
     pub now: Timestamp,
@@ -245,7 +236,6 @@ pub struct Overview {
 
 /// A file or directory that mounts are using.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct BusyFile {
     /// Its inode.
     pub inode: InodeId,
@@ -259,7 +249,6 @@ pub struct BusyFile {
 
 /// A lock that is held or waited for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Lock {
     /// What is locked.
     pub resource: LockResource,

@@ -31,7 +31,6 @@ pub enum Subject {
 
 /// What an inode must still have; `None` allows any value. It is met if the inode does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Precondition {
     /// One that the change names.
     pub subject: Subject,

@@ -12,7 +12,6 @@ pub const PLACE_BYTES_MAX: usize = 4096;
 
 /// The state of a mount. It is sent on every attachment, and when it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Presence {
     /// Set while the mount refuses changes.
     pub stop: Option<Stop>,
@@ -37,7 +36,6 @@ pub fn is_kubelets(mountpoint: &str) -> bool {
 
 /// A mount has dropped deferred work, and refuses changes until `zabfs resume`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Stop {
     /// The directory on the mount's host that has what is left of the work; `None` while that is not saved.
     pub saved_in: Option<String>,

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 /// Refines one kind of [`WriteOp`], and has no effect on others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Qualifier {
     /// Of a creation: the permission bits before the umask, which does not apply below a default ACL.
     Unmasked(u32),

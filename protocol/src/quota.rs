@@ -97,7 +97,6 @@ pub struct Report {
 
 /// What the quotas above an inode allow of bytes or of inodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Allowance {
     /// The nearest limit.
     pub limit: u64,
@@ -118,7 +117,6 @@ impl Allowance {
 
 /// What `statfs` shows for an inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Capacity {
     /// Of its pool.
     pub space: Space,
@@ -130,7 +128,6 @@ pub struct Capacity {
 
 /// Every request may be repeated. Those that need totals get EAGAIN while the tree is being counted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// With every change that has returned in another session → [`Reply::Report`]
     Report(InodeId),
@@ -147,7 +144,6 @@ pub enum Request {
 
 /// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// The change is committed.
     Done,

@@ -20,7 +20,6 @@ use std::ops::Range;
 
 /// Bytes of a chunked file, with what is needed to read them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct FileRange {
     /// The file's pool.
     pub pool: PoolId,
@@ -113,7 +112,6 @@ impl FileRange {
 
 /// Where a range of a file has data: in one placement group, or in all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Stored {
     /// File offsets, in order. What lies between them is a hole.
     pub spans: Vec<Range<u64>>,
@@ -122,11 +120,6 @@ pub struct Stored {
 }
 
 impl Stored {
-    /// A result with these fields.
-    pub fn new(spans: Vec<Range<u64>>, until: u64) -> Self {
-        Self { spans, until }
-    }
-
     /// Combines the results of several groups for a range that ends at `end`. Adjacent spans become one.
     pub fn merge(groups: Vec<Self>, end: u64) -> Self {
         let until = groups.iter().map(|group| group.until).fold(end, u64::min);

@@ -226,7 +226,6 @@ pub const SETTINGS: &[Setting] = &[
 
 /// The definition of a setting.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Setting {
     /// Lower case, with `_` between words.
     pub name: &'static str,
@@ -244,14 +243,12 @@ pub struct Setting {
 
 /// A name or value that is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum SettingError {
     /// No setting has this name.
     #[error("there is no setting '{}'; the settings are: {}", escape(.0), names())]
     Unknown(String),
     /// The setting does not take this value.
     #[error("the setting '{name}' takes {accepted}, not '{}'", escape(given))]
-    #[non_exhaustive]
     Value {
         /// The setting.
         name: &'static str,

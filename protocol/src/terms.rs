@@ -24,7 +24,6 @@ pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
 
 /// What a session adds to a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Extras {
     /// Each with the index of its change, in rising order.
     pub qualifiers: Vec<(u32, Qualifier)>,
@@ -36,7 +35,6 @@ pub struct Extras {
 
 /// What the leader adds to its answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Terms {
     /// One for each grant, in their order.
     pub grants: Vec<GrantTerms>,
@@ -48,7 +46,6 @@ pub struct Terms {
 
 /// What else a holder needs to know of a leased inode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct GrantTerms {
     /// The nearest quota that it counts against; of a directory, that its entries do.
     pub quota: Option<InodeId>,
@@ -63,7 +60,6 @@ pub struct GrantTerms {
 /// Its size follows in a batch, as a [`CommitWrite`](crate::meta::WriteOp::CommitWrite). If the session ends first, the
 /// leader has the chunk removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Staging {
     /// The chunk size that staged files get.
     pub chunk_size: u32,
@@ -73,7 +69,6 @@ pub struct Staging {
 
 /// What counts against a quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Amount {
     /// Bytes of files' sizes.
     pub bytes: u64,
@@ -84,11 +79,6 @@ pub struct Amount {
 impl Amount {
     /// Nothing.
     pub const ZERO: Self = Self::new(0, 0);
-
-    /// An amount with these fields.
-    pub const fn new(bytes: u64, inodes: u64) -> Self {
-        Self { bytes, inodes }
-    }
 
     /// Combines the bytes of both, and their inodes.
     #[must_use]

@@ -13,7 +13,6 @@ pub const GROUPS_MAX: usize = 1024;
 
 /// A removed name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Entry {
     /// Rises in the order of removal.
     pub id: u64,
@@ -41,7 +40,6 @@ impl Entry {
 
 /// An action on behalf of a user. As with mounts, the client vouches for the user. Every request may be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Request {
     /// Entries that this user could not read do not exist for the request.
     pub user: User,
@@ -49,16 +47,8 @@ pub struct Request {
     pub action: Action,
 }
 
-impl Request {
-    /// A request with these fields.
-    pub fn new(user: User, action: Action) -> Self {
-        Self { user, action }
-    }
-}
-
 /// What a [`Request`] does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Action {
     /// The entries at and below a path → [`Reply::Entries`]
     List {
@@ -92,7 +82,6 @@ pub enum Action {
 
 /// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// The change is committed.
     Done,
@@ -111,7 +100,6 @@ pub enum Reply {
 
 /// What a mount knows of the process that removes a name. It tells `rm -r` from a program that deletes its journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Removal {
     /// Within a session, equal for the removals that one process makes in a row.
     pub run: u64,
@@ -119,16 +107,8 @@ pub struct Removal {
     pub motive: Motive,
 }
 
-impl Removal {
-    /// A removal with these fields.
-    pub fn new(run: u64, motive: Motive) -> Self {
-        Self { run, motive }
-    }
-}
-
 /// Why a name is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Motive {
     /// It is replaced, or removed by a program that also writes.
     Incidental,
@@ -143,7 +123,6 @@ pub type Origin = (crate::SessionId, Removal);
 
 /// A page of entries with their origins, and what keeps a removal from being restored completely.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Survey {
     /// Oldest first. An entry has no origin unless a mount made it in a cluster of [`REMOVALS`](crate::version::REMOVALS).
     pub entries: Vec<(Entry, Option<Origin>)>,
@@ -161,7 +140,6 @@ pub struct Survey {
 
 /// How much is in the trash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Size {
     /// Removed names.
     pub entries: u64,

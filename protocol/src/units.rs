@@ -17,7 +17,6 @@ pub const DAY: Duration = Duration::from_secs(86_400);
 
 /// Why a size or a duration was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum UnitError {
     /// The text is not a size.
     #[error("'{}' is not a size; write for example 512K, 10G, 10GiB or 1.5T", escape(.0))]

@@ -127,7 +127,6 @@ pub fn cap(newest: u16) -> Result<(), String> {
 
 /// What a process announces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Version {
     /// The oldest protocol version that it speaks.
     pub oldest: u16,
@@ -190,7 +189,6 @@ impl Version {
 
 /// The versions in a cluster, as its leader knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Versions {
     /// The cluster's protocol version.
     pub cluster: u16,
@@ -204,7 +202,6 @@ pub struct Versions {
 
 /// One process of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Process {
     /// What it is.
     pub kind: ProcessKind,
@@ -216,17 +213,9 @@ pub struct Process {
     pub version: Option<Version>,
 }
 
-impl Process {
-    /// A process with these fields.
-    pub fn new(kind: ProcessKind, id: u64, address: Option<SocketAddr>, version: Option<Version>) -> Self {
-        Self { kind, id, address, version }
-    }
-}
-
 /// What a [`Process`] is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum ProcessKind {
     Metadata,

@@ -13,9 +13,7 @@ use protocol::transport::{Endpoint, Expect, JoinError, Lost, TransportConfig, jo
 use tokio::time::timeout;
 
 fn request() -> JoinRequest {
-    let mut request = JoinRequest::default();
-    request.secret = Secret([7; 16]);
-    request
+    JoinRequest { secret: Secret([7; 16]), ..JoinRequest::default() }
 }
 
 #[test]
@@ -67,10 +65,9 @@ async fn the_secret_goes_only_to_a_metadata_server_of_the_pinned_authority() {
 async fn a_revoked_certificate_loses_its_connection_and_gets_no_other() {
     let cluster = Cluster::new(1);
     let pair = cluster.pair(TransportConfig::default()).await;
-    let list = |version, names: &[&str]| {
-        let mut list = Revocations::default();
-        (list.version, list.names) = (version, names.iter().map(|name| name.to_string()).collect());
-        list
+    let list = |version, names: &[&str]| Revocations {
+        version,
+        names: names.iter().map(|name| name.to_string()).collect(),
     };
     pair.server.set_revocations(list(2, &["client-7"]));
     let lost = timeout(DEADLINE, pair.at_client.closed()).await.unwrap();

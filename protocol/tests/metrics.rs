@@ -48,15 +48,10 @@ fn rates_cover_only_the_interval() {
 
 #[test]
 fn a_stream_outranks_a_few_small_requests_and_reports_are_limited() {
-    let load = |requests, read_bytes| {
-        let mut load = Load::default();
-        (load.requests, load.read_bytes) = (requests, read_bytes);
-        load
-    };
+    let load = |requests, read_bytes| Load { requests, read_bytes, ..Load::default() };
     let files =
         (1..100).map(|inode| (InodeId(inode), load(inode, 0))).chain([(InodeId(100), load(10, 10 << 20))]);
-    let mut activity = Activity::default();
-    activity.files = monitor::busiest(files);
+    let mut activity = Activity { files: monitor::busiest(files), ..Activity::default() };
     assert_eq!([activity.files[0].0, activity.files[1].0], [InodeId(100), InodeId(99)]);
     assert!(activity.is_valid());
     activity.files.push((InodeId(1), load(1, 0)));

@@ -69,10 +69,13 @@ fn append_only_allows_touching_and_immutable_nothing() {
 
 #[test]
 fn groups_are_merged_as_far_as_all_are_complete() {
-    let groups = vec![Stored::new(vec![0..4, 20..24, 40..44], 100), Stored::new(vec![4..8, 12..16], 22)];
+    let groups = vec![
+        Stored { spans: vec![0..4, 20..24, 40..44], until: 100 },
+        Stored { spans: vec![4..8, 12..16], until: 22 },
+    ];
     let merged = Stored::merge(groups, 100);
-    assert_eq!(merged, Stored::new(vec![0..8, 12..16, 20..22], 22));
-    assert_eq!(merged.clone().limited(10), Stored::new(vec![0..8, 12..14], 14));
+    assert_eq!(merged, Stored { spans: vec![0..8, 12..16, 20..22], until: 22 });
+    assert_eq!(merged.clone().limited(10), Stored { spans: vec![0..8, 12..14], until: 14 });
     assert_eq!(merged.clone().limited(99), merged);
-    assert_eq!(Stored::new(vec![0..1, 3..4, 9..10], 10).bridged(2).spans, [0..4, 9..10]);
+    assert_eq!(Stored { spans: vec![0..1, 3..4, 9..10], until: 10 }.bridged(2).spans, [0..4, 9..10]);
 }

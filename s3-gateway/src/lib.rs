@@ -40,7 +40,6 @@ use tokio_rustls::TlsAcceptor;
 
 /// The settings of a gateway.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct Options {
     /// Without it, connections are not encrypted.
     pub tls: Option<TlsAcceptor>,

@@ -8,7 +8,6 @@ use crate::{Entry, PeerId, Zxid};
 
 /// A request for entries of the archive, answered by [`Peer::handle_archive_read`](crate::Peer::handle_archive_read).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ArchiveRead {
     /// The follower.
     pub to: PeerId,

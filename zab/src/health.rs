@@ -29,7 +29,6 @@ pub(crate) const HUNG_MS: Tick = 10_000;
 
 /// What a peer knows about the well-being of its quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Health {
     /// Elections of the last five minutes that a silence caused.
     pub elections: usize,

@@ -11,7 +11,6 @@ use subtle::ConstantTimeEq as _;
 
 /// The settings of a [`Server`](crate::Server).
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Config {
     /// The session timeout that a client asks for is clamped to these milliseconds.
     pub session_timeout_ms: RangeInclusive<u32>,
@@ -42,7 +41,6 @@ impl Default for Config {
 
 /// Why a file of credentials cannot be used. It never quotes the file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the messages say it")]
 pub enum CredentialsError {
     #[error("expected one line USER:HASH, where HASH is the base64 of the SHA-1 of USER:PASSWORD")]

@@ -39,7 +39,6 @@ pub trait Host {
 
 /// See [`Host::terms`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Terms {
     /// Longest request.
     pub request_bytes_max: usize,
@@ -57,7 +56,6 @@ impl Default for Terms {
 
 /// See [`Host::census`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Census {
     /// Sessions of ZooKeeper's clients in the cluster.
     pub sessions: u64,
@@ -77,7 +75,6 @@ pub struct Census {
 
 /// A server's part in the quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Mode {
     /// It is the only member.
     Standalone,
@@ -91,7 +88,6 @@ pub enum Mode {
 
 /// See [`Host::status`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ServerStatus {
     /// The server's number.
     pub id: u32,
@@ -103,7 +99,6 @@ pub struct ServerStatus {
 
 /// What the transaction that was just applied means for ZooKeeper clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Commit {
     /// Its events.
     pub events: Vec<Event>,

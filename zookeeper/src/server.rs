@@ -66,11 +66,12 @@ impl Server {
 
     /// Its clients now, and their requests since the start.
     pub fn figures(&self) -> Figures {
-        let mut figures = Figures::default();
-        (figures.connections, figures.sessions) = (self.connections.len() as u64, self.sessions.len() as u64);
-        figures.watches = self.shared.watches.counts().2 as u64;
-        figures.requests = self.shared.traffic.requests.clone();
-        figures
+        Figures {
+            connections: self.connections.len() as u64,
+            sessions: self.sessions.len() as u64,
+            watches: self.shared.watches.counts().2 as u64,
+            requests: self.shared.traffic.requests.clone(),
+        }
     }
 
     // ---- one connection -----------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 //! Whether a cluster can do without some servers. Pure.
 
-use metadata_server::state::forecast::Forecast;
+use metadata_server::cluster::placement::forecast::Forecast;
 use protocol::fleet::Hosts;
 use protocol::meta::{ClusterStatus, DataServerStatus, SERVER_DOMAIN};
 use protocol::text::escape;

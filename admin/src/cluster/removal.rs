@@ -7,7 +7,7 @@ use super::stripes::{self, Stripes};
 use super::{drain, membership};
 use crate::client::Order;
 use crate::plan::{Catch as _, Facts, Plan, Wait};
-use metadata_server::state::forecast::Forecast;
+use metadata_server::cluster::placement::forecast::Forecast;
 use protocol::diagnosis::Code;
 use protocol::fleet::StoreState;
 use protocol::{DataServerId, MetadataServerId};

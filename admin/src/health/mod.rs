@@ -11,7 +11,6 @@ use serde::Serialize;
 
 /// A status, with the codes of its warnings.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Health {
     /// The status.
     pub status: ClusterStatus,
@@ -36,7 +35,6 @@ impl std::ops::Deref for Health {
 /// How bad a problem is. The worse compares less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Severity {
     /// Some calls wait or fail.
     Error,
@@ -46,7 +44,6 @@ pub enum Severity {
 
 /// What an operator is to do about a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Cure {
     /// Start a majority of the voters, or restore.
     StartQuorum,
@@ -72,7 +69,6 @@ pub enum Cure {
 
 /// One problem, explained.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Finding {
     /// How bad it is.
     pub severity: Severity,

@@ -21,7 +21,6 @@ const WARNINGS_MAX: usize = 16;
 
 /// One server. The address is a [`HostPort`] as written, or a [`SocketAddr`] once resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ServerEntry<A = SocketAddr> {
     /// Number in its certificate.
     pub id: u32,
@@ -29,16 +28,8 @@ pub struct ServerEntry<A = SocketAddr> {
     pub address: A,
 }
 
-impl<A> ServerEntry<A> {
-    /// An entry with these fields.
-    pub fn new(id: u32, address: A) -> Self {
-        Self { id, address }
-    }
-}
-
 /// The contents of `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ClusterFile<A = SocketAddr> {
     /// Cluster id in hex.
     pub cluster: String,
@@ -50,18 +41,6 @@ pub struct ClusterFile<A = SocketAddr> {
     pub data: Vec<ServerEntry<A>>,
 }
 
-impl<A> ClusterFile<A> {
-    /// A file with these fields.
-    pub fn new(
-        cluster: String,
-        pool_size: u32,
-        metadata: Vec<ServerEntry<A>>,
-        data: Vec<ServerEntry<A>>,
-    ) -> Self {
-        Self { cluster, pool_size, metadata, data }
-    }
-}
-
 /// The entries for these metadata servers, voters first. A host name in `old` is kept.
 pub(crate) fn listed(servers: &MetadataServers, old: &[ServerEntry<HostPort>]) -> Vec<ServerEntry<HostPort>> {
     let mut members = Vec::from_iter(&servers.members);
@@ -69,7 +48,7 @@ pub(crate) fn listed(servers: &MetadataServers, old: &[ServerEntry<HostPort>]) -
     let entries = members.into_iter().filter_map(|member| {
         let named = old.iter().find(|entry| entry.id == member.id.0 && entry.address.literal().is_none());
         let address = member.address.filter(|address| !address.ip().is_unspecified());
-        named.cloned().or_else(|| Some(ServerEntry::new(member.id.0, address?.into())))
+        named.cloned().or_else(|| Some(ServerEntry { id: member.id.0, address: address?.into() }))
     });
     entries.take(LISTED_MAX).collect()
 }

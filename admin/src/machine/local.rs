@@ -16,7 +16,6 @@ use std::rc::Rc;
 
 /// A disk of the machine.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Disk {
     /// The number of its data server.
     pub id: u32,
@@ -30,7 +29,6 @@ pub struct Disk {
 
 /// A command that was interrupted, or has failed halfway.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Unfinished {
     /// The subcommand, such as `disk replace`.
     pub command: String,

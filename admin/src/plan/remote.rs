@@ -5,7 +5,7 @@ use crate::client::{Client, Order, leader_address};
 use crate::env::{Admission, Credentials, Env, Output, Reach};
 use crate::error::{Error, Result};
 use crate::health::Health;
-use metadata_server::state::forecast::Forecast;
+use metadata_server::cluster::placement::forecast::Forecast;
 use protocol::access::rotation::Laggard;
 use protocol::access::{AuthorityPem, Holder, JoinRequest, Token, TokenTerms};
 use protocol::fleet::{Adoption, Hosts, Orders, Shutdown, StoreState};

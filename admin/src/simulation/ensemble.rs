@@ -139,7 +139,6 @@ fn open(cluster: ClusterId, id: u32, rows: Rows) -> Core<Rows, ()> {
     let config =
         CoreConfig { id, cluster, voters, pool_size: 1, down_out_ms: 600_000, space_reserve: 1, tickets };
     let mut core = Core::new(config, rows).expect("a state");
-    core.record_terms();
     core
 }
 
@@ -258,7 +257,12 @@ impl Ensemble {
 
     pub(super) fn connect(&mut self, peer: &PeerIdentity) -> u64 {
         self.connections += 1;
-        self.core.handle_connected(self.connections, Arc::new(peer.clone()), ([10, 0, 0, 0], 1).into());
+        self.core.handle_connected(
+            self.connections,
+            Arc::new(peer.clone()),
+            &Default::default(),
+            ([10, 0, 0, 0], 1).into(),
+        );
         self.connections
     }
 
@@ -286,7 +290,7 @@ impl Ensemble {
     }
 
     pub(super) fn join(&mut self, request: JoinRequest, expired: Vec<fleet::Certificate>) -> Response {
-        self.core.handle_rejoin(0, request, expired, &mut self.quorum, self.now);
+        self.core.handle_join(0, request, expired, &mut self.quorum, self.now);
         self.answer()
     }
 

@@ -110,7 +110,8 @@ impl Cluster for Process {
                 );
                 (holder, signed.unwrap())
             };
-            let joined = Joined::new(holders.into_iter().map(sign).collect(), ensemble.members());
+            let joined =
+                Joined { certificates: holders.into_iter().map(sign).collect(), servers: ensemble.members() };
             Ok(Some(Admission { server, authority: pem.certificate, joined }))
         };
         Box::pin(async move { self.search(Duration::from_secs(30), attempt) })

@@ -442,9 +442,12 @@ impl Metadata for Process {
         let rows = succession.restore_rows(backup.0.clone(), restore.now)?;
         let (generation, revision) =
             Machine::open(rows.clone()).map(|new| (new.map().generation, new.progress().revision)).unwrap();
-        let mut mark = Mark::default();
-        (mark.restored_at, mark.generation, mark.revision) =
-            (generation.revision, generation.number, revision);
+        let mut mark = Mark {
+            restored_at: generation.revision,
+            generation: generation.number,
+            revision,
+            ..Mark::default()
+        };
         let step = |name: &str, change: &dyn Fn(&mut System, SystemTime)| {
             self.change(change);
             self.note(Effect::Service, format_args!("restore: {name}"));

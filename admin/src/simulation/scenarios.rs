@@ -95,9 +95,13 @@ impl Simulation {
     }
 
     pub(super) fn token(self: &Rc<Self>, system: usize, lifetime_s: Option<u64>) -> Token {
-        let mut terms = TokenTerms::default();
-        (terms.roles, terms.uses, terms.ttl_s) = (vec![Role::Metadata, Role::Data, Role::Client], 1, 3600);
-        terms.lifetime_s = lifetime_s;
+        let mut terms = TokenTerms {
+            roles: vec![Role::Metadata, Role::Data, Role::Client],
+            uses: 1,
+            ttl_s: 3600,
+            lifetime_s,
+            ..TokenTerms::default()
+        };
         self.on(system, |facts| facts.cluster().create_token(terms.clone()).cloned())
     }
 

@@ -411,8 +411,7 @@ impl Data {
     /// The primary of the first group tells of all fragments. It moves one at a time off the servers that are out.
     fn report_stripes(&mut self, map: &ClusterMap, id: DataServerId) -> Option<cold::Report> {
         let (first, config) = map.pgs.first_key_value().filter(|_| !self.fragments.is_empty())?;
-        let mut report = cold::Report::default();
-        report.epoch = map.epoch;
+        let mut report = cold::Report { epoch: map.epoch, ..cold::Report::default() };
         let pool = report.pools.entry(first.pool).or_default();
         pool.groups = map
             .extents(first.pool)

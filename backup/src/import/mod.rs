@@ -48,7 +48,6 @@ const STATUS_PATIENCE: Duration = Duration::from_secs(30);
 
 /// How to import.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Options {
     /// Only check, and name what cannot be brought back.
     pub is_dry: bool,
@@ -58,7 +57,6 @@ pub struct Options {
 
 /// What an import tells its user.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Event {
     /// The work done so far, and all the work.
     Progress(Work, Work),
@@ -84,16 +82,6 @@ impl Reporter<'_> {
 /// Copies `mirror` durably to `place`, a normalized path that is missing or empty. `client` acts as root, and `znodes` is an
 /// administrator's session. Returns the size of the mirror, and the number of omissions.
 pub fn run<'a>(
-    sessions: (&'a Client, &'a Znodes),
-    paths: [&'a Path; 2],
-    is_dry: bool,
-    report: &'a mut dyn FnMut(Event),
-) -> LocalBoxFuture<'a, Result<(Work, u64)>> {
-    run_with_options(sessions, paths, Options { is_dry, ..Options::default() }, report)
-}
-
-/// As [`run`], with further settings.
-pub fn run_with_options<'a>(
     (client, znodes): (&'a Client, &'a Znodes),
     [mirror, place]: [&'a Path; 2],
     Options { is_dry, may_be_unmarked }: Options,

@@ -40,7 +40,6 @@ const MIXED_MAX: usize = 3;
 
 /// The aim of one run.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Goal {
     /// The snapshot that the target is to hold.
     pub snapshot: Label,
@@ -63,7 +62,6 @@ impl Goal {
 
 /// What a run tells its user.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Event {
     /// The work done so far, and all the work if that is known.
     Progress(Work, Option<Work>),
@@ -169,7 +167,7 @@ impl Run<'_> {
             (self.report)(Event::Resuming);
             self.transfer(begun).await?;
         }
-        let next = |base: Option<&Label>| Transfer::new(base.cloned(), goal.snapshot.clone());
+        let next = |base: Option<&Label>| Transfer { from: base.cloned(), to: goal.snapshot.clone() };
         let is_done = match self.receiver.holding().clone() {
             Holding::Nothing => self.transfer(next(None)).await?,
             Holding::Snapshot(base) if !goal.repair && base.has_origin_of(&goal.snapshot) => {

@@ -19,7 +19,6 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// What a target could not be given, because of its file system or because the receiver is not root.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Losses {
     /// Files that belong to the receiver instead. They are not setuid or setgid.
     pub owners: u64,

@@ -39,7 +39,6 @@ const NOT_BEGUN: &str = "no transfer has begun";
 
 /// How a target that holds a snapshot takes the next one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Strategy {
     /// It stages all changes first. Without space for that, the transfer fails.
     Staged,

@@ -26,7 +26,7 @@ impl Patch {
         (old, path): (&Handle, &TreePath),
     ) -> Result<Self> {
         let scratch = applier.tree.top.child(INCOMPLETE)?;
-        let mut log = Log::create(&scratch, DRAFT, Transfer::new(None, snapshot.clone()))?;
+        let mut log = Log::create(&scratch, DRAFT, Transfer { from: None, to: snapshot.clone() })?;
         log.append(Step::Item(Position::default(), path.clone()))?;
         log.overwrite(old);
         Ok(Self { scratch, log })

@@ -26,7 +26,6 @@ pub(crate) const LEFTOVERS_MAX: usize = 32_000;
 
 /// What a target has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Holding {
     /// It is empty.
     Nothing,

@@ -40,7 +40,7 @@ fn first() -> (Transfer, Vec<Step>) {
     let file = |text| vec![Step::Make(Node::File), write(text), attributes(0o444)];
     let directory = || vec![Step::Make(Node::Directory)];
     let items = [("a", directory()), ("a/b", directory()), ("a/b/f", file("one")), ("a/g", file("two"))];
-    (Transfer::new(None, label(1)), steps(items.map(|(at, steps)| (Phase::Add, at, steps)).into()))
+    (Transfer { from: None, to: label(1) }, steps(items.map(|(at, steps)| (Phase::Add, at, steps)).into()))
 }
 
 /// Swaps the two directories and the two files.
@@ -60,7 +60,7 @@ fn second() -> (Transfer, Vec<Step>) {
         (Phase::Update, "a/b/f", write("T")),
     ];
     (
-        Transfer::new(Some(label(1)), label(2)),
+        Transfer { from: Some(label(1)), to: label(2) },
         steps(items.map(|(phase, at, step)| (phase, at, vec![step])).into()),
     )
 }
@@ -114,7 +114,7 @@ fn a_stream_that_does_not_fit_changes_nothing() {
     let refusal = |stream| receive(target.path(), stream).unwrap_err();
     assert!(refusal(second()).contains("the target is empty"));
     receive(target.path(), first()).unwrap();
-    let full = |to| (Transfer::new(None, to), first().1);
+    let full = |to| (Transfer { from: None, to }, first().1);
     assert!(refusal(full(Label { cluster: ClusterId([8; 16]), ..label(1) })).contains("is from cluster"));
     assert!(refusal(full(Label { directory: InodeId(9), ..label(1) })).contains("another directory"));
     assert!(refusal(full(label(3))).contains("--from 1"));
@@ -180,14 +180,14 @@ fn every_cut_and_every_flipped_bit_is_refused() {
 
 #[test]
 fn a_chain_with_a_gap_or_in_the_wrong_order_is_refused() {
-    let third = (Transfer::new(Some(label(2)), label(3)), second().1);
+    let third = (Transfer { from: Some(label(2)), to: label(3) }, second().1);
     let streams = [first(), second(), third].map(encode);
     let check = |order: &[usize]| {
         let input: Vec<u8> = order.iter().flat_map(|index| streams[*index].clone()).collect();
         Reader::new(&input[..]).check_chain().map_err(|error| error.to_string())
     };
-    assert_eq!(check(&[0, 1, 1, 2]), Ok(Transfer::new(None, label(3))));
-    assert_eq!(check(&[1, 2]), Ok(Transfer::new(Some(label(1)), label(3))));
+    assert_eq!(check(&[0, 1, 1, 2]), Ok(Transfer { from: None, to: label(3) }));
+    assert_eq!(check(&[1, 2]), Ok(Transfer { from: Some(label(1)), to: label(3) }));
     assert!(check(&[0, 2]).unwrap_err().contains("stream 2 needs 's2'"));
     assert!(check(&[1, 0]).unwrap_err().contains("needs an empty target"));
 }
@@ -230,7 +230,7 @@ fn properties_that_did_not_fit_are_a_difference() {
         xattrs.push((protocol::snapshot::PROPERTIES_XATTR.into(), vec![1; 70_000].into()));
     }
     let all = || steps(vec![(Phase::Add, "object", vec![Step::Make(Node::File), large.clone()])]);
-    receive(target.path(), (Transfer::new(None, label(1)), all())).unwrap();
+    receive(target.path(), (Transfer { from: None, to: label(1) }, all())).unwrap();
     let mut verifier = crate::Verifier::open(target.path()).unwrap();
     let found: String = all().into_iter().filter_map(|step| verifier.check(step)).collect();
     assert!(found.contains("object") && found.contains("too large"), "{found}");

@@ -88,7 +88,9 @@ impl Assessment {
         let (inner, place) =
             (self.inner.values().copied().collect::<BTreeMap<_, _>>(), absolute(job, &TreePath::default()));
         for Report { directory, path, totals, limits, .. } in self.quotas.values() {
-            let (Some(path), used) = (path, Amount::new(totals.bytes, totals.inodes())) else { continue };
+            let (Some(path), used) = (path, Amount { bytes: totals.bytes, inodes: totals.inodes() }) else {
+                continue;
+            };
             let is_above = *path != place && is_within(&place, path);
             let outer = is_above.then(|| used.plus(self.wanted).zip(self.present, u64::saturating_sub));
             let Some(then) = inner.get(directory).copied().or(outer) else { continue };

@@ -37,7 +37,6 @@ const CAUSES_MAX: usize = 20;
 
 /// What a restore is to do.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Options {
     /// Its `safety` is the safety snapshot of an earlier run, if there is one.
     pub job: Job,
@@ -49,7 +48,6 @@ pub struct Options {
 
 /// What a restore tells its user. Paths are relative to the job's place.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Event {
     /// Another restore works on this tree.
     Waiting,

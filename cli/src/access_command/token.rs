@@ -90,10 +90,14 @@ impl TokenCommand {
 
 impl CreateCommand {
     async fn run(self) -> anyhow::Result<()> {
-        let mut terms = TokenTerms::default();
-        (terms.uses, terms.ttl_s, terms.lifetime_s) =
-            (self.uses, self.ttl.into(), self.lifetime.map(u64::from));
-        (terms.read_only, terms.scope) = (self.read_only, self.scope.scope()?);
+        let mut terms = TokenTerms {
+            uses: self.uses,
+            ttl_s: self.ttl.into(),
+            lifetime_s: self.lifetime.map(u64::from),
+            read_only: self.read_only,
+            scope: self.scope.scope()?,
+            ..TokenTerms::default()
+        };
         let is_limited = terms.read_only || terms.scope.is_limited() || self.scope.subtree.is_some();
         let is_allowed = |role: &Role| match self.role[..] {
             [] => *role == Role::Client || (role.is_server() && !is_limited),
@@ -146,8 +150,7 @@ async fn enable(client: &ClientArguments) -> anyhow::Result<()> {
         Authority::open(&dir.join("ca")).context("run this where 'zabfs init' made the cluster")?;
     let mut enabling = Enabling::default();
     for (role, id, name) in init_command::issued(&dir)? {
-        let mut holder = Holder::default();
-        (holder.role, holder.id, holder.name) = (Some(role), id, name);
+        let mut holder = Holder { role: Some(role), id, name, ..Holder::default() };
         enabling.issued.push(holder);
     }
     let servers = enabling.issued.iter().filter(|holder| holder.role.is_some_and(Role::is_server));

@@ -1,7 +1,7 @@
 //! The CRUSH tree and the placement groups, as the page draws them.
 
 use crush::CrushMap;
-use metadata_server::state::planner::group_states;
+use metadata_server::cluster::placement::planner::group_states;
 use protocol::map::{ClusterMap, Member};
 use protocol::monitor::Maintenance;
 use protocol::{DataServerId, PgId};

@@ -53,7 +53,7 @@ async fn in_trash(meta: &MetaClient, files: &[InodeId], found: &mut Found) -> Re
     while let Some(after) = next {
         let (root, action) =
             (User { uid: 0, gids: vec![0] }, trash::Action::List { path: b"/".to_vec(), after });
-        let trash::Reply::Entries(entries, last) = meta.trash(trash::Request::new(root, action)).await?
+        let trash::Reply::Entries(entries, last) = meta.trash(trash::Request { user: root, action }).await?
         else {
             bail!(WRONG_KIND)
         };

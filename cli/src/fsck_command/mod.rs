@@ -219,7 +219,7 @@ impl Run {
             totals.end_shares();
         }
         directories.sort_unstable();
-        let totals = totals.finish_with(&directories);
+        let totals = totals.finish(&directories);
         for inode in cycles(directories) {
             suspects.push(Suspect { inode, why: [Suspicion::Unreachable].into(), pools: BTreeSet::new() });
         }

@@ -168,8 +168,8 @@ impl Create {
         if self.import {
             (key.id, key.secret) = super::key_import::read(std::io::stdin())?;
         }
-        let mut terms = KeyTerms::default();
-        terms.generation = u64::from_str_radix(&random_hex::<8>()?, 16)?;
+        let mut terms =
+            KeyTerms { generation: u64::from_str_radix(&random_hex::<8>()?, 16)?, ..KeyTerms::default() };
         let exempt =
             self.exempt.iter().map(|prefix| prefix.trim_start_matches('/').trim_end_matches('*').to_owned());
         terms.append_only = self.append_only.then(|| exempt.collect());
@@ -187,8 +187,7 @@ fn list(listing: &Listing) -> anyhow::Result<()> {
     let keys = with_admin(&listing.client, async |meta| {
         let mut keys = Vec::new();
         for AccessKey { name, id, buckets, read_only, owner: (uid, gid), .. } in all(meta).await? {
-            let exempt =
-                meta.access_key_with_terms(id.clone()).await?.and_then(|(_, terms)| terms?.append_only);
+            let exempt = meta.access_key(id.clone()).await?.and_then(|(_, terms)| terms?.append_only);
             let (append_only, exempt) = (exempt.is_some(), exempt.unwrap_or_default());
             keys.push(Shown { name, id, buckets, read_only, append_only, exempt, uid, gid });
         }

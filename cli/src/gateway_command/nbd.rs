@@ -53,11 +53,12 @@ impl NbdCommand {
             self.name.as_ref().is_none_or(|name| (1..=SERVER_BYTES_MAX).contains(&name.len())),
             "--name has 1 to {SERVER_BYTES_MAX} bytes"
         );
-        let mut options = Options::default();
-        options.name = self.name.clone().or_else(|| self.default_name());
-        options.requires_disconnect = self.name.is_some();
-        (options.tls, options.read_only) =
-            (self.flags.tls(self.listen, self.tls_ca.clone())?, self.read_only);
+        let mut options = Options {
+            name: self.name.clone().or_else(|| self.default_name()),
+            requires_disconnect: self.name.is_some(),
+            tls: self.flags.tls(self.listen, self.tls_ca.clone())?,
+            read_only: self.read_only,
+        };
         ensure!(
             self.listen.ip().to_canonical().is_loopback() || self.tls_ca.is_some() || self.flags.insecure,
             "NBD has no passwords, so on {} anyone could use the image; give --tls-cert, --tls-key and --tls-ca, or --insecure",

@@ -97,12 +97,15 @@ impl S3Command {
         if let Some(Subcommands::Key(command)) = self.command {
             return command.run();
         }
-        let mut options = Options::default();
-        (options.tls, options.upload_expiry) =
-            (self.flags.tls(self.listen, None)?, Duration::from_secs(self.upload_expiry.into()));
-        (options.domains, options.cors_origins) = (self.domain.clone(), self.cors_origin.clone());
-        (options.access_log, options.day_seconds) =
-            (self.access_log, self.lifecycle_day.unwrap_or(DAY_SECONDS));
+        let mut options = Options {
+            tls: self.flags.tls(self.listen, None)?,
+            upload_expiry: Duration::from_secs(self.upload_expiry.into()),
+            domains: self.domain.clone(),
+            cors_origins: self.cors_origin.clone(),
+            access_log: self.access_log,
+            day_seconds: self.lifecycle_day.unwrap_or(DAY_SECONDS),
+            ..Options::default()
+        };
         ensure!(
             self.listen.ip().to_canonical().is_loopback() || options.tls.is_some() || self.flags.insecure,
             "on {} others could read objects and repeat requests; give --tls-cert and --tls-key, or --insecure",

@@ -61,10 +61,13 @@ pub(super) struct MachineFlags {
 
 impl MachineFlags {
     pub(super) fn site(&self) -> Site {
-        let mut site = Site::default();
-        (site.state, site.disks, site.name) = (self.state.clone(), self.disk.clone(), self.name.clone());
-        (site.address, site.base_port, site.foreground) =
-            (self.address.clone(), self.base_port, self.foreground);
-        site
+        Site {
+            state: self.state.clone(),
+            disks: self.disk.clone(),
+            name: self.name.clone(),
+            address: self.address.clone(),
+            base_port: self.base_port,
+            foreground: self.foreground,
+        }
     }
 }

@@ -53,9 +53,8 @@ impl Import {
             }
             _ => {}
         };
-        let mut options = Options::default();
-        (options.is_dry, options.may_be_unmarked) = (self.dry_run, self.unmarked);
-        let imported = backup::import::run_with_options(
+        let mut options = Options { is_dry: self.dry_run, may_be_unmarked: self.unmarked };
+        let imported = backup::import::run(
             (&client, &catalog.znodes),
             [&self.mirror, as_path(&place)],
             options,

@@ -75,7 +75,7 @@ pub(super) async fn pipe(
 
 /// The steps from one snapshot to another.
 async fn gather(catalog: &Catalog, from: Option<&Snapshot>, to: &Snapshot) -> Result<(Transfer, Diff)> {
-    let transfer = Transfer::new(from.map(|from| catalog.label(from)), catalog.label(to));
+    let transfer = Transfer { from: from.map(|from| catalog.label(from)), to: catalog.label(to) };
     if let Some(base) = from.filter(|from| from.is_suspect) {
         anyhow::bail!(
             "{} is older than a restore of the metadata or a salvage, so its changes are not known: begin with an empty target",

@@ -122,10 +122,11 @@ impl View {
             Some(Row { session: Some(session.session.0), ..Row::timed(name, *load, stats) })
         });
         let operations = overview.operations.iter().map(|(name, stats)| {
-            let mut load = Load::default();
-            load.requests = stats.count();
-            load.read_bytes = if name == READ { stats.bytes() } else { 0 };
-            load.written_bytes = if name == WRITE { stats.bytes() } else { 0 };
+            let mut load = Load {
+                requests: stats.count(),
+                read_bytes: if name == READ { stats.bytes() } else { 0 },
+                written_bytes: if name == WRITE { stats.bytes() } else { 0 },
+            };
             Row::timed(escape(&name.to_ascii_lowercase()).to_string(), load, stats)
         });
         let files = overview.files.as_ref().map(|files| {

@@ -93,7 +93,7 @@ impl<'a> Trash<'a> {
     }
 
     pub(super) async fn ask(&self, action: Action) -> Result<Reply, MetaFailure> {
-        self.meta.trash(Request::new(self.user.clone(), action)).await
+        self.meta.trash(Request { user: self.user.clone(), action }).await
     }
 
     async fn page(&self, path: &[u8], after: u64) -> anyhow::Result<Survey> {

@@ -246,7 +246,12 @@ mod tests {
         assert!(!admits(read(5, ticket), None) && !admits(write(5, ticket), Some(Versioning::At(70))));
         assert!(!admits(read(5, key.ticket(&client.fingerprint, InodeId(5))), Some(Versioning::At(70))));
         let sync = DataRequest::Sync { pgs: Vec::new(), written: Vec::new() };
-        let pruning = protocol::data_call::Pruning::new(InodeId(5), Vec::new(), 99, MapEpoch(0));
+        let pruning = protocol::data_call::Pruning {
+            inode: InodeId(5),
+            snapshots: Vec::new(),
+            revision: 99,
+            fence: MapEpoch(0),
+        };
         assert!(!admits(sync, Some(Versioning::Prune(pruning))));
     }
 

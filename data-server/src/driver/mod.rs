@@ -319,9 +319,8 @@ impl Driver {
         if self.owes_map.get() {
             self.show_group(pg);
         }
-        if !self.step(pg, |replica, cx| {
-            replica.handle_versioned_request(cx, token, (body, versioning), payload, mask)
-        }) {
+        if !self.step(pg, |replica, cx| replica.handle_request(cx, token, (body, versioning), payload, mask))
+        {
             // The receiver says "dropped", which its owner turns into "not the primary".
             self.waiting.borrow_mut().remove(&token);
         }

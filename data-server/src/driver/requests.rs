@@ -31,16 +31,6 @@ pub(super) struct Refinements {
 }
 
 impl Driver {
-    /// Answers one request.
-    pub async fn answer(
-        self: Rc<Self>,
-        peer: &PeerIdentity,
-        request: DataRequest,
-        payload: Bytes,
-    ) -> (DataResponse, Bytes) {
-        self.admit_and_serve(peer, request, payload, Refinements::default()).await
-    }
-
     /// Answers one request of any channel.
     pub(crate) async fn answer_call(
         self: Rc<Self>,

@@ -36,8 +36,11 @@ impl Absence {
             && config.certain().next().is_some()
             && config.in_sync_member(g.me.server).is_some_and(|member| member.uncertain);
         let is_current = g.version() == self.mapped_version && g.version() != self.refused_version;
-        (is_needed && is_current && self.may_lead(g))
-            .then(|| Reinstatement::new(g.copy.pg, g.version(), g.me.server))
+        (is_needed && is_current && self.may_lead(g)).then(|| Reinstatement {
+            pg: g.copy.pg,
+            version: g.version(),
+            server: g.me.server,
+        })
     }
 
     fn may_lead(&self, g: &Group) -> bool {

@@ -342,17 +342,6 @@ impl Replica {
         &mut self,
         cx: &mut Context<'_>,
         token: RequestToken,
-        body: DataRequest,
-        payload: Bytes,
-    ) {
-        self.handle_versioned_request(cx, token, (body, None), payload, None);
-    }
-
-    /// As [`Self::handle_request`], also with a mask, and for a file with snapshots.
-    pub fn handle_versioned_request(
-        &mut self,
-        cx: &mut Context<'_>,
-        token: RequestToken,
         (body, versioning): (DataRequest, Option<Versioning>),
         payload: Bytes,
         mask: Option<WriteMask>,

@@ -55,7 +55,7 @@ fn survey(
     for (count, (key, info)) in objects.enumerate() {
         let start = range.start_of(key.chunk);
         if count == OBJECTS_MAX || spans.len() >= SPANS_MAX {
-            return Ok(Stored::new(spans, start));
+            return Ok(Stored { spans, until: start });
         }
         check_fresh(g, &range.truncations, GroupObject { inode, chunk: key.chunk }, Some(info))?;
         let cut = truncation::cut(&range.truncations, info.truncate_seq, key.chunk, range.chunk_size);
@@ -66,5 +66,5 @@ fn survey(
             spans.extend(parts.iter().map(|part| start + u64::from(part.start)..start + u64::from(part.end)));
         }
     }
-    Ok(Stored::new(spans, range.bytes.end))
+    Ok(Stored { spans, until: range.bytes.end })
 }

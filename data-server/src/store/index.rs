@@ -198,8 +198,7 @@ fn open_rows(txn: &WriteTransaction) -> Result<redb::Table<'_, u64, &'static [u8
 }
 
 fn put_record(txn: &WriteTransaction, record: &CheckpointRecord) -> Result<(), StoreError> {
-    let bytes =
-        postcard::to_vec(record).map_err(|e| StoreError::index("encode the checkpoint record", e))?;
+    let bytes = postcard::to_vec(record).map_err(|e| StoreError::index("encode the checkpoint record", e))?;
     let mut table = txn.open_table(STORE).map_err(|e| StoreError::index("open a table", e))?;
     table.insert(CHECKPOINT, &bytes[..]).map_err(|e| StoreError::index("write the checkpoint record", e))?;
     Ok(())

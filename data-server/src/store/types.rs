@@ -77,7 +77,6 @@ pub enum Op {
 
 /// A block whose checksum is known and whose bytes are not. It reads as corrupt until it is repaired or overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LostBlock {
     pub key: ObjectKey,
     pub block: u32,

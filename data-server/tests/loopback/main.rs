@@ -92,6 +92,7 @@ impl World {
             boot_id: DataServerConfig::BOOT_ID_DEFAULT.into(),
             store_memory_bytes: DataServerConfig::STORE_MEMORY_BYTES_DEFAULT,
             scrub_every: ScrubIntervals::default(),
+            resolver: Default::default(),
         };
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::spawn(move || run_server(config, stopped));

@@ -36,7 +36,7 @@ fn surveys_and_copies_need_the_ticket_of_their_source() {
         let survey = DataRequest::List { pg, pg_num: PG_NUM, after: None, limit: 0 };
         let (_, stored) = ask(&world, pg, &survey, range(10, &context, 0..9 * chunk)).await;
         let spans = vec![chunk..chunk + 4096, chunk + 16_384..chunk + 20_480];
-        assert_eq!(postcard::from_bytes(&stored), Ok(Stored::new(spans, 9 * chunk)));
+        assert_eq!(postcard::from_bytes(&stored), Ok(Stored { spans, until: 9 * chunk }));
         let (answer, _) = ask(&world, pg, &survey, range(10, &foreign, 0..chunk)).await;
         assert_eq!(answer, Err(DataError::WrongTicket(InodeId(10))));
         assert!(matches!(FileRange::decode(&range(10, &context, 0..u64::MAX)), Err(DataError::Malformed(_))));

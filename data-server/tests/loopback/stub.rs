@@ -286,9 +286,10 @@ async fn serve(connection: Connection, state: Rc<RefCell<State>>) {
                 let needs_session = !matches!(call.request, Request::History(_));
                 let reply = match call.request {
                     Request::History(_) => Reply::History(Default::default()),
-                    Request::RenewPrimaryLease => {
-                        Reply::PrimaryLease(PrimaryLease::new(state.borrow().map.epoch, version::NEWEST))
-                    }
+                    Request::RenewPrimaryLease => Reply::PrimaryLease(PrimaryLease {
+                        map_epoch: state.borrow().map.epoch,
+                        cluster_version: version::NEWEST,
+                    }),
                     Request::PreferMapChanges | Request::Report(_) | Request::Monitor(_) => {
                         Reply::Meta(MetaReply::Done)
                     }

@@ -72,22 +72,9 @@ impl Objects {
             .await??)
     }
 
-    /// The access key with this id.
-    pub async fn access_key(&self, id: String) -> Result<Option<AccessKey>, Error> {
-        let find =
-            async move |call: Call<'_>| call.meta().access_keys(protocol::object::KeyRequest::Find(id)).await;
-        Ok(self.call(Order::Tree { changes: false }, find).await?.pop())
-    }
-
-    /// Likewise, with its terms.
-    pub async fn access_key_with_terms(
-        &self,
-        id: String,
-    ) -> Result<Option<(AccessKey, Option<KeyTerms>)>, Error> {
-        self.call(Order::Tree { changes: false }, async move |call| {
-            call.meta().access_key_with_terms(id).await
-        })
-        .await
+    /// The access key with this id, and its terms.
+    pub async fn access_key(&self, id: String) -> Result<Option<(AccessKey, Option<KeyTerms>)>, Error> {
+        self.call(Order::Tree { changes: false }, async move |call| call.meta().access_key(id).await).await
     }
 
     /// Takes or releases the lock under which one gateway of this root expires objects. Returns whether this session has it.

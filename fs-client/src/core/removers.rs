@@ -114,13 +114,13 @@ impl Removers {
             true => Motive::Incidental,
             false => Motive::Named,
         };
-        Removal::new(*process.run.get_or_insert(next), motive)
+        Removal { run: *process.run.get_or_insert(next), motive }
     }
 
     /// A rename may replace a name. That is no part of any other removal.
     pub(crate) fn replace(&mut self) -> Removal {
         self.runs += 1;
-        Removal::new(self.runs, Motive::Incidental)
+        Removal { run: self.runs, motive: Motive::Incidental }
     }
 }
 
@@ -152,7 +152,10 @@ mod tests {
         let (mut removers, later) = (Removers::default(), START + 3 * IDLE_MAX);
         let first = removers.remove(START, (10, APP), tens);
         removers.end(later, 10);
-        assert_eq!(removers.remove(later, (10, APP), tens), Removal::new(first.run, Motive::Named));
+        assert_eq!(
+            removers.remove(later, (10, APP), tens),
+            Removal { run: first.run, motive: Motive::Named }
+        );
         assert_ne!(removers.remove(later + IDLE_MAX, (10, APP), tens).run, first.run);
     }
 }

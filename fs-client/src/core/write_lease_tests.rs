@@ -57,7 +57,7 @@ impl Rig {
         let second = rig.enter(Need::Append);
         rig.lease.begin_append(200);
         assert!(rig.exchange().reserve && rig.lease.may_defer_append(200));
-        rig.lease.defer(rig.now, Some(Appended::new(1, 200, 4096)));
+        rig.lease.defer(rig.now, Some(Appended { truncate_seq: 1, end: 200, allocated: 4096 }));
         rig.leave(second);
         rig
     }
@@ -71,7 +71,7 @@ fn deferred_appends_are_committed_after_a_second_and_an_idle_lease_is_returned()
     let change = rig.exchange();
     assert_eq!(
         (change.mode, change.reserve, change.appended),
-        (Exclusive, true, Some(Appended::new(1, 200, 4096)))
+        (Exclusive, true, Some(Appended { truncate_seq: 1, end: 200, allocated: 4096 }))
     );
     rig.now += IDLE_MAX;
     assert_eq!(rig.exchange(), LeaseChange::new(InodeId(9), WriteMode::None));

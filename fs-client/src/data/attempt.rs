@@ -162,7 +162,7 @@ impl DataClient {
             let answer = match payload.versioning.and_then(|one| one.for_version(link.version())) {
                 None => link.channel(payload.channel).call(request, payload.bytes).await,
                 versioning => {
-                    let call = DataCall::new(request.clone(), payload.channel, versioning);
+                    let call = DataCall { request: request.clone(), form: payload.channel, versioning };
                     Box::pin(link.calls().call(&call, payload.bytes)).await
                 }
             };

@@ -31,7 +31,7 @@ impl DataClient {
         let file = self.chunked(view).await;
         // A file can be extended beyond its last possible chunk.
         if bytes.start >= file.size_max() {
-            return Ok(Stored::new(Vec::new(), bytes.end));
+            return Ok(Stored { spans: Vec::new(), until: bytes.end });
         }
         let bytes = bytes.start..bytes.end.min(file.size_max());
         loop {

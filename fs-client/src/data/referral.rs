@@ -66,7 +66,8 @@ async fn read(
         .ok_or(())?;
     let (context, offset, length) = (context.clone(), bytes.start, bytes.len() as u32);
     let request = DataRequest::Read { context, offset, length, floor: None, near: false, lease: false };
-    let call = DataCall::new(request, channel_kind::DATA, Some(Versioning::Fragment(fragment)));
+    let call =
+        DataCall { request, form: channel_kind::DATA, versioning: Some(Versioning::Fragment(fragment)) };
     match link.calls().call(&call, Bytes::new()).await {
         Ok((Ok(_), bytes)) => Ok(bytes),
         _ => Err(()),

@@ -107,14 +107,17 @@ impl DataClient {
             let file = self.chunked(view).await;
             // A file can be extended beyond its last possible chunk.
             if bytes.start >= file.size_max() {
-                return Ok(Findings::new(Stored::new(Vec::new(), bytes.end), Vec::new()));
+                return Ok(Findings {
+                    stored: Stored { spans: Vec::new(), until: bytes.end },
+                    freed: Vec::new(),
+                });
             }
             let bytes = bytes.start..bytes.end.min(file.size_max());
-            let survey = Survey::new(
-                FileRange::new(view, bytes.clone(), self.meta.fence()),
+            let survey = Survey {
+                range: FileRange::new(view, bytes.clone(), self.meta.fence()),
                 snapshot,
-                question.clone(),
-            );
+                question: question.clone(),
+            };
             let mut asking = JoinSet::new();
             for group in self.groups_of(&file, bytes.clone()) {
                 asking.spawn_local(self.clone().survey_group_at(group, survey.clone()));

@@ -48,7 +48,7 @@ impl ZabFs {
 
     /// Whether the next read of this descriptor has to reach the mount, and cannot come from the page cache.
     pub(super) async fn must_see_read(&self, file: &FileHandle) -> bool {
-        self.state.behavior.get().relatime
+        self.config.relatime
             && !self.config.read_only
             && file.flags & libc::O_NOATIME == 0
             && self.engine.namespace.is_atime_due(file.inode(), |attr| self.is_atime_frozen(attr)).await

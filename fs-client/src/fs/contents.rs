@@ -168,7 +168,7 @@ impl ZabFs {
             target_offset: to.offset,
             length: if length <= u32::MAX.into() { length.min(SHORT_REPLY_MAX) } else { length },
             // So that it does not meet `-o timeout`.
-            deadline: self.state.behavior.get().timeout.map(|timeout| Instant::now() + timeout / 4),
+            deadline: self.config.timeout.map(|timeout| Instant::now() + timeout / 4),
             is_awaited: &target.pages.resizes.is_awaited,
             kill_privileges: request.uid != 0,
             may_buffer: !target.is_cached.get() && target.flags & libc::O_DIRECT == 0,

@@ -99,15 +99,10 @@ pub struct FsConfig {
     pub host: String,
     /// Where it is mounted, for people.
     pub mountpoint: String,
-}
-
-/// Mount options that [`FsConfig`] has no field for.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Behavior {
     /// Reads update access times.
-    pub(crate) relatime: bool,
+    pub relatime: bool,
     /// Requests fail after this time.
-    pub(crate) timeout: Option<Duration>,
+    pub timeout: Option<Duration>,
 }
 
 /// State of the mount as a whole.
@@ -117,7 +112,6 @@ struct MountState {
     snapshot_root: Cell<Option<InodeId>>,
     /// The top of a job's snapshot has a real `.zabfs`, which hides the special directory.
     hides_special: Cell<bool>,
-    behavior: Cell<Behavior>,
     /// The root's attributes and access ACL as they were seen last.
     root_seen: RefCell<Option<Attr>>,
     root_acl_seen: RefCell<Option<Option<Vec<u8>>>>,
@@ -189,10 +183,6 @@ impl ZabFs {
     /// Whether `write_through=always` would have saved many requests in the `interval` since the last call.
     pub(crate) fn suggests_write_through(&self, interval: Duration) -> bool {
         self.pages.advice.is_due(interval)
-    }
-
-    pub(crate) fn set_behavior(&self, behavior: Behavior) {
-        self.state.behavior.set(behavior);
     }
 
     /// This process takes the mount away, and syncs afterwards.
@@ -392,7 +382,7 @@ impl ZabFs {
         let growth = self.note_growth(request, &operation);
         let through = WriteThrough::of(self, &operation);
         self.note_act(request, &operation);
-        if self.state.behavior.get().relatime {
+        if self.config.relatime {
             Box::pin(self.note_access(node, &operation)).await;
         }
         if let Operation::CopyFileRange { target_node, .. } = operation {

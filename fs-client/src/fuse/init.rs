@@ -145,7 +145,8 @@ impl Limitations {
             copies_pages: granted.version < (7, 44) || !granted.missing().is_empty(),
             request_pages: Some(pages).filter(|pages| *pages < IO_PAGES_MAX),
             missing: granted.missing().bits(),
-            forwards_sync: granted.granted.contains(InitFlags::FUSE_HAS_SYNCFS) || (is_block && granted.version >= (7, 45)),
+            forwards_sync: granted.granted.contains(InitFlags::FUSE_HAS_SYNCFS)
+                || (is_block && granted.version >= (7, 45)),
             queues_calls: granted.granted.contains(InitFlags::FUSE_ASYNC_DIO),
             loses_positions: false,
         }

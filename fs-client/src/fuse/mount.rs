@@ -159,13 +159,10 @@ impl Mount {
     /// not touch the mount before (nor, ever, from the dispatcher's thread).
     ///
     /// Blocks for up to 2 s on a mountpoint that has a zabfs mount already.
-    pub fn establish(mountpoint: &Path, options: &MountOptions) -> Result<Self, MountError> {
-        Self::establish_with(mountpoint, options, FlagChanges::default(), false, None)
-    }
-
+    ///
     /// `user_flags` apply without [privilege](is_privileged), because no remount can set them then. `as_block`: it
     /// gets the type `fuseblk` if it can, and these flags too, because a remount would wait for the dispatcher.
-    pub(crate) fn establish_with(
+    pub fn establish(
         mountpoint: &Path,
         options: &MountOptions,
         user_flags: FlagChanges,
@@ -557,11 +554,23 @@ mod tests {
 
     #[test]
     fn a_mountpoint_that_is_no_directory_is_refused_with_a_sentence() {
-        let error =
-            Mount::establish(Path::new("/dev/null"), &MountOptions::default()).expect_err("no directory");
+        let error = Mount::establish(
+            Path::new("/dev/null"),
+            &MountOptions::default(),
+            Default::default(),
+            false,
+            None,
+        )
+        .expect_err("no directory");
         assert!(error.to_string().contains("/dev/null cannot be mounted on"), "{error}");
-        let error =
-            Mount::establish(Path::new("/nonexistent/x"), &MountOptions::default()).expect_err("missing");
+        let error = Mount::establish(
+            Path::new("/nonexistent/x"),
+            &MountOptions::default(),
+            Default::default(),
+            false,
+            None,
+        )
+        .expect_err("missing");
         assert!(matches!(error, MountError::Mountpoint { .. }), "{error}");
     }
 

@@ -11,7 +11,6 @@ use std::path::Path;
 
 /// The running kernel's support for mounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KernelOffer {
     /// It has every capability without which a mount gives wrong results.
     pub is_sufficient: bool,

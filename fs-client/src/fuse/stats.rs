@@ -31,8 +31,7 @@ impl RequestStats {
         if node >= InodeId::LOCAL_BASE {
             return;
         }
-        let mut load = Load::default();
-        load.requests = 1;
+        let mut load = Load { requests: 1, ..Load::default() };
         match (opcode, reply) {
             (opcode::READ, Reply::Data(data)) => load.read_bytes = data.len() as u64,
             (opcode::READ, Reply::DataParts(parts)) => {

@@ -215,11 +215,6 @@ impl MetaClient {
         self.cache.borrow().data_revision(os::boottime(), inode) == Some(data_revision)
     }
 
-    /// Whether leases count that end by the clock: metadata servers may be told to grant none.
-    pub fn trusts_clocks(&self) -> bool {
-        self.cache.borrow().has_leased()
-    }
-
     /// Equal numbers before and after something was read from a file mean that it is still current.
     pub(crate) fn tenure(&self, inode: InodeId) -> Option<u64> {
         self.cache.borrow().tenure(os::boottime(), inode)

@@ -79,10 +79,7 @@ impl MetaClient {
     }
 
     /// The access key with this id, and its terms.
-    pub async fn access_key_with_terms(
-        &self,
-        id: String,
-    ) -> Result<Option<(AccessKey, Option<KeyTerms>)>, MetaFailure> {
+    pub async fn access_key(&self, id: String) -> Result<Option<(AccessKey, Option<KeyTerms>)>, MetaFailure> {
         if self.leader_version().await < version::GATEWAYS {
             return Ok(self.access_keys(KeyRequest::Find(id)).await?.pop().map(|key| (key, None)));
         }

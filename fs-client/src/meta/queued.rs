@@ -103,10 +103,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_retry_wakes_its_call_even_if_it_overtakes_the_ticket() {
-        let (queue, ticket) = (Rc::<Queue>::default(), |number| QueueTicket::new(InodeId(7), number));
+        let (queue, ticket) = (Rc::<Queue>::default(), |number| QueueTicket { inode: InodeId(7), number });
         queue.wake(ticket(1));
         let waits = [1, 2, 3].map(|number| {
-            queue.enter(InodeId(7), Queued::new(ticket(number), SessionId(1), Default::default()), false)
+            queue.enter(
+                InodeId(7),
+                Queued { ticket: ticket(number), session: SessionId(1), client: Default::default() },
+                false,
+            )
         });
         queue.wake(ticket(3));
         let is_woken = |wait: &Wait| {

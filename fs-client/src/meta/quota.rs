@@ -59,7 +59,7 @@ impl MetaClient {
             let action = trash::Action::List { path: path.clone(), after: *after };
             let mut survey = trash::Survey::default();
             if let trash::Reply::Entries(entries, next) =
-                self.ask_trash(trash::Request::new(request.user, action)).await?
+                self.ask_trash(trash::Request { user: request.user, action }).await?
             {
                 (survey.entries, survey.next) =
                     (entries.into_iter().map(|entry| (entry, None)).collect(), next);

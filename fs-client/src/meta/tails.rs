@@ -49,7 +49,7 @@ impl Tails {
         // Now, because the lease may be returned before this task wakes.
         handle.into_iter().for_each(|(inode, handle)| client.cover_handle(inode, handle));
         let (reply, answer) = oneshot::channel();
-        let tail = Tail::new(op, qualifier, preconditions, created);
+        let tail = Tail { op, qualifier, preconditions, created };
         self.0.borrow_mut().insert(batch, Waiting { tail, targets: targets.of_tail(), reply });
         let reply = answer.await.map_err(|_| MetaFailure::SessionLost)?;
         if let Some((inode, handle)) = handle.filter(|_| reply.is_none()) {

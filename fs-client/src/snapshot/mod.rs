@@ -122,7 +122,10 @@ impl SnapshotReader {
     ) -> Result<Findings, MetaFailure> {
         if let Layout::Inline(inline) = &view.layout {
             let data = Some(bytes.start..bytes.end.min(inline.len() as u64)).filter(|data| !data.is_empty());
-            return Ok(Findings::new(Stored::new(data.into_iter().collect(), bytes.end), Vec::new()));
+            return Ok(Findings {
+                stored: Stored { spans: data.into_iter().collect(), until: bytes.end },
+                freed: Vec::new(),
+            });
         }
         let found = self
             .confirmed(snapshot, async || self.0.survey_at((snapshot, view), bytes.clone(), question).await)

@@ -291,8 +291,11 @@ mod tests {
             abandoned: true,
         };
         let client = protocol::meta::ClientInfo { host: "b".into(), pid: 7, mountpoint: "/mnt/a\nb".into() };
-        let queued =
-            Queued::new(protocol::call::QueueTicket::new(protocol::InodeId(12), 1), SessionId(4), client);
+        let queued = Queued {
+            ticket: protocol::call::QueueTicket { inode: protocol::InodeId(12), number: 1 },
+            session: SessionId(4),
+            client,
+        };
         let blocked = waiting(std::slice::from_ref(&request), &[(request.node, queued)], 0, 0);
         assert!(
             blocked.contains("waits for session 4 (host b pid 7 mount /mnt/a")

@@ -64,7 +64,9 @@ fn a_dead_mount_that_is_busy_is_taken_over_too() {
 fn a_live_mount_is_not_mounted_over() {
     let mounted = Mounted::new();
     assert_eq!(mounted.second(), Some(3));
-    let error = Mount::establish(mounted.mountpoint(), &MountOptions::default()).expect_err("it is live");
+    let error =
+        Mount::establish(mounted.mountpoint(), &MountOptions::default(), Default::default(), false, None)
+            .expect_err("it is live");
     assert!(matches!(error, MountError::AlreadyMounted { .. }), "{error}");
     assert!(error.to_string().contains("memory:/"), "{error}");
     fs::write(mounted.path("f"), b"x").expect("it still works");
@@ -74,7 +76,8 @@ fn a_live_mount_is_not_mounted_over() {
 fn an_aborted_mount_is_dead_and_detached_when_it_is_dropped() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let options = MountOptions { read_only: true, read_ahead_kib: 0, ..MountOptions::default() };
-    let mount = Mount::establish(directory.path(), &options).expect("mounted");
+    let mount =
+        Mount::establish(directory.path(), &options, Default::default(), false, None).expect("mounted");
     assert!(mount.is_mounted());
     assert_eq!(mount.granted().missing(), fuser::InitFlags::empty());
     let mountpoint = mount.mountpoint().to_owned();

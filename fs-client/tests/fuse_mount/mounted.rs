@@ -19,10 +19,11 @@ pub(crate) fn daemon_if_asked() {
         std::env::var(TIMEOUT_MS).ok().map(|ms| Duration::from_millis(ms.parse().expect("a number")));
     let source = "memory:/".to_owned();
     let options = MountOptions { source, request_timeout, ..MountOptions::default() };
-    let mount = Mount::establish(Path::new(&mountpoint), &options).unwrap_or_else(|error| {
-        eprintln!("{error}");
-        std::process::exit(3)
-    });
+    let mount = Mount::establish(Path::new(&mountpoint), &options, Default::default(), false, None)
+        .unwrap_or_else(|error| {
+            eprintln!("{error}");
+            std::process::exit(3)
+        });
     // Root in a container may lack CAP_SYS_RESOURCE.
     if let Err(error) = set_io_flusher() {
         assert_eq!(error.raw_os_error(), Some(libc::EPERM));

@@ -13,6 +13,7 @@ use crate::state::machine::Machine;
 use crate::state::prep::{PrepError, load};
 use crate::state::record::Inode;
 use crate::tree::files::Prep;
+use crate::tree::sessions;
 use crate::tree::znode;
 use bytes::Bytes;
 use protocol::map::Generation;
@@ -143,11 +144,11 @@ impl<S: Storage> Builder<S> {
     fn end_sessions(&mut self) -> Result<u64, BackupError> {
         let mut ended = 0;
         while let Some(session) = self.numbers(key::SESSION, 0, 1)?.first().copied() {
-            self.transact(|prep| prep.end_session(SessionId(session), true))?;
+            self.transact(|prep| sessions::end_session(prep, SessionId(session), true))?;
             ended += 1;
         }
         while let Some(session) = self.numbers(key::ENDING, 0, 1)?.first().copied() {
-            self.transact(|prep| prep.go_on_ending(SessionId(session)))?;
+            self.transact(|prep| sessions::go_on_ending(prep, SessionId(session)))?;
         }
         for table in [key::ZNODE_SESSION, key::ORPHANING] {
             while let Some(session) = self.numbers(table, 0, 1)?.first().copied() {

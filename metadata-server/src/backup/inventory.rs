@@ -15,7 +15,6 @@ use std::path::Path;
 
 /// A summary of a backup.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Inventory {
     /// The data servers and their hosts.
     pub hosts: BTreeMap<DataServerId, String>,

@@ -16,7 +16,6 @@ use zab::Zxid;
 
 /// What a restore knows of the cluster that it replaces.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Succession {
     /// The newest metadata that the restoring machines have seen.
     pub seen: Mark,

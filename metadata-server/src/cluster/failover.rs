@@ -165,5 +165,8 @@ pub(crate) fn begin_primary_lease(cx: &mut Context<'_>, client: ClientId) -> Flo
 
 fn grant_primary_lease(cx: &Context<'_>) -> Flow {
     let machine = &cx.replica.machine;
-    Ok(Next::Answer(Reply::PrimaryLease(PrimaryLease::new(machine.map().epoch, machine.cluster_version()))))
+    Ok(Next::Answer(Reply::PrimaryLease(PrimaryLease {
+        map_epoch: machine.map().epoch,
+        cluster_version: machine.cluster_version(),
+    })))
 }

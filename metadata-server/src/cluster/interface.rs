@@ -29,7 +29,8 @@ use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The transaction that both halves share, as the cluster sees it.
-pub(crate) trait Transaction {
+#[allow(missing_docs, reason = "the names say it")]
+pub trait Transaction {
     /// The proposed state with this transaction's changes so far.
     fn draft(&self) -> &Draft<'_>;
     fn put(&mut self, key: Key, value: Bytes);

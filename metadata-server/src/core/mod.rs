@@ -28,7 +28,6 @@
 //! | `role` | what a change of role, and an applied transaction, mean |
 //! | `read_at` | reads at a revision, which any server answers |
 //! | `ports`, `figures` | the entry points for joins and ZooKeeper's clients, and for metrics |
-//! | [`leader`] | a leader's bookkeeping, for programs without a core |
 //!
 //! # When an answer leaves
 //!
@@ -42,7 +41,6 @@ mod edge;
 mod figures;
 mod flow;
 mod jobs;
-pub mod leader;
 mod ports;
 mod read_at;
 mod role;
@@ -133,7 +131,6 @@ pub enum Output<T> {
 
 /// One thing to do, for a driver that also hands in [`Call`]s.
 #[derive(Debug)]
-#[non_exhaustive]
 #[allow(clippy::large_enum_variant, reason = "short-lived, and boxing the common answers would cost more")]
 pub enum Action<T> {
     /// Anything that does not concern calls.
@@ -225,17 +222,6 @@ impl<D: Disk, T> Core<D, T> {
         settings::check_version(&mut self.replica);
     }
 
-    /// Has this core keep the journal of events while it leads. Without this call it records none.
-    pub fn keep_journal(&mut self) {
-        self.replica.options.keeps_journal = true;
-    }
-
-    /// Has each leadership of this server recorded, and each store's acceptance of it. Without that, a rollback shows only while the
-    /// revision is lower.
-    pub fn record_terms(&mut self) {
-        self.replica.options.records_terms = true;
-    }
-
     /// The next thing to do.
     pub fn poll_action(&mut self) -> Option<Action<T>> {
         if let Some(error) = self.replica.read_failure.take() {
@@ -301,12 +287,7 @@ impl<D: Disk, T> Core<D, T> {
     // ---- connections --------------------------------------------------------------------------------------------
 
     /// A verified peer opened a connection. `client` was never used before.
-    pub fn handle_connected(&mut self, client: ClientId, peer: Arc<PeerIdentity>, address: SocketAddr) {
-        self.handle_connected_within(client, peer, &Scope::default(), address);
-    }
-
-    /// As [`handle_connected`](Self::handle_connected), with the scope of the peer's certificate.
-    pub fn handle_connected_within(
+    pub fn handle_connected(
         &mut self,
         client: ClientId,
         peer: Arc<PeerIdentity>,

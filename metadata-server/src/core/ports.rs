@@ -29,13 +29,9 @@ impl<D: Disk, T> Core<D, T> {
         self.turn(quorum, now).resume_request(asker, Resume::Access(Box::new(request)).into());
     }
 
-    /// A machine without a certificate asks to join. [`Action::Admit`](crate::core::Action::Admit) answers it exactly once.
-    pub fn handle_join(&mut self, number: u64, request: JoinRequest, quorum: &mut impl Broadcast, now: Now) {
-        self.handle_rejoin(number, request, Vec::new(), quorum, now);
-    }
-
-    /// As [`handle_join`](Self::handle_join), for a machine that has these certificates. The driver has verified them.
-    pub fn handle_rejoin(
+    /// A machine asks to join, with the certificates that it has. The driver has verified them.
+    /// [`Action::Admit`](crate::core::Action::Admit) answers it exactly once.
+    pub fn handle_join(
         &mut self,
         number: u64,
         request: JoinRequest,

@@ -126,7 +126,9 @@ impl StorageBackend for SimFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let directory = lock(&self.0.0);
         let bytes = directory.files[self.1].live.get(offset as usize..offset as usize + out.len());
-        bytes.map(|bytes| out.copy_from_slice(bytes)).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof).into())
+        bytes
+            .map(|bytes| out.copy_from_slice(bytes))
+            .ok_or(io::Error::from(io::ErrorKind::UnexpectedEof).into())
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {

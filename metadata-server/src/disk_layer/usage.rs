@@ -78,10 +78,11 @@ impl StateSpace {
 
     /// The figures for operators.
     pub(crate) fn size(self) -> StateSize {
-        let mut size = StateSize::default();
-        (size.bytes, size.used_bytes) = (self.allocated, self.rows);
-        size.room_bytes = self.usable().saturating_sub(self.reserve);
-        size
+        StateSize {
+            bytes: self.allocated,
+            used_bytes: self.rows,
+            room_bytes: self.usable().saturating_sub(self.reserve),
+        }
     }
 
     /// Bytes that a checkpoint writes beside its rows: redb's allocator, which takes a byte for each page.

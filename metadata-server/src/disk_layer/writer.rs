@@ -12,7 +12,7 @@ use crate::quorum::StateError;
 use crate::state::key::{self, Key};
 use crate::state::record::encode;
 use crate::state::rows::Changes;
-use redb::{ReadableTable, Durability, ReadableDatabase, TableDefinition, TableError, WriteTransaction};
+use redb::{Durability, ReadableDatabase, ReadableTable, TableDefinition, TableError, WriteTransaction};
 use std::cell::Cell;
 use std::ops::Bound;
 use std::path::PathBuf;

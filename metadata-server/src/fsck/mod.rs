@@ -9,7 +9,7 @@
 //!
 //! Rows may come in any order. What two tables say of the same thing is compared by sums over a hash of each thing, which
 //! take no memory per thing: a sum that is not zero makes the inode a *suspect*, and the leader says what exactly is wrong
-//! with it now ([`crate::state::examine`]). So nothing that is in flight is ever reported.
+//! with it now ([`crate::tree::check::examine`]). So nothing that is in flight is ever reported.
 //!
 //! **Memory** is bounded by looking at a part of the inodes at a time: a [`Part`] takes [`BYTES_PER_INODE`] for each of
 //! its inodes, and 16 bytes for every directory of all parts, for cycles.

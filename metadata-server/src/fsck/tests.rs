@@ -4,12 +4,13 @@
 use super::check::cycles;
 use super::objects::compare;
 use super::*;
-use crate::state::examine::examine;
 use crate::state::key::{self, Key};
 use crate::state::layers::{StoreError, View};
 use crate::state::open::OpenTable;
 use crate::state::prep::Prep;
 use crate::state::record::{Counters, Dentry, Inode, Purge, encode};
+use crate::tree::check;
+use crate::tree::check::examine::examine;
 use bytes::Bytes;
 use protocol::data::ListedObject;
 use protocol::map::Pool;
@@ -221,7 +222,7 @@ impl Rows {
         let mut seen = BTreeSet::new();
         while let Some(id) = queue.pop() {
             let names = self.names_of(id);
-            let mended = self.prep(|prep| prep.mend(id, &names).expect("no errors"));
+            let mended = self.prep(|prep| check::mend::mend(prep, id, &names).expect("no errors"));
             assert!(mended.left.is_empty(), "left of {id}: {:?}", mended.left);
             found.extend(mended.found.into_iter().map(|problem| (id, problem)));
             queue.extend(mended.also.into_iter().filter(|id| seen.insert(*id)));
@@ -475,7 +476,7 @@ fn what_cannot_be_read_is_told_and_not_touched() {
     rows.0.insert(key::inode(FILE), Bytes::from_static(&[0xff; 3]));
     assert!(rows.suspects(&objects()).iter().any(|s| s.why.contains(&Suspicion::Undecodable)));
     let before = rows.0.clone();
-    let mended = rows.prep(|prep| prep.mend(FILE, &[]).expect("no errors"));
+    let mended = rows.prep(|prep| check::mend::mend(prep, FILE, &[]).expect("no errors"));
     assert_eq!(mended.left, [FsckProblem::Undecodable { what: "inode".into() }].into());
     assert_eq!(rows.0, before);
     let mut rows = Rows::tree();
@@ -503,7 +504,7 @@ fn counts_are_corrected_once() {
             FsckProblem::PoolCount { pool: PoolId(2), found: 3, counted: 0 },
         ]
     );
-    let mend = |prep: &mut Prep<'_>| prep.mend_counts(Revision(49), -3, &[(PoolId(2), -3)], 6);
+    let mend = |prep: &mut Prep<'_>| check::mend_counts(prep, Revision(49), -3, &[(PoolId(2), -3)], 6);
     rows.prep(mend).expect("corrected");
     let check = rows.check(Part::ALL, &[]);
     assert_eq!(check.system.compare(&check.counts), []);
@@ -511,7 +512,7 @@ fn counts_are_corrected_once() {
 }
 
 fn file_of(rows: &Rows) -> FsckFile {
-    crate::state::prep::mend::fsck_file(&rows.inode(BIG)).expect("a file")
+    crate::tree::check::mend::fsck_file(&rows.inode(BIG)).expect("a file")
 }
 
 #[test]
@@ -570,22 +571,24 @@ fn what_is_in_flight_is_not_suspected() {
     assert_eq!(rows.suspects(&grown), [], "somebody extends it");
     let mut rows = Rows::tree();
     rows.change(BIG, |big| big.attr.size = CHUNK);
-    rows.prep(|prep| prep.mend_objects(BIG, Some(file_of(&Rows::tree())), &FsckMend::Cut))
+    rows.prep(|prep| check::mend_objects(prep, BIG, Some(file_of(&Rows::tree())), &FsckMend::Cut))
         .expect_err("changed");
     let seen = file_of(&rows);
-    rows.prep(|prep| prep.mend_objects(BIG, Some(seen), &FsckMend::Cut)).expect("queued");
+    rows.prep(|prep| check::mend_objects(prep, BIG, Some(seen), &FsckMend::Cut)).expect("queued");
     assert_eq!(rows.suspects(&objects()), [], "its objects are being cut");
-    rows.prep(|prep| prep.mend_objects(BIG, Some(seen), &FsckMend::Allocated(7))).expect_err("not now");
+    rows.prep(|prep| check::mend_objects(prep, BIG, Some(seen), &FsckMend::Allocated(7)))
+        .expect_err("not now");
 }
 
 #[test]
 fn orphans_are_queued_for_deletion() {
     let mut rows = Rows::tree();
-    rows.prep(|prep| prep.mend_objects(NOBODY, None, &FsckMend::Purge(PoolId(1)))).expect("queued");
+    rows.prep(|prep| check::mend_objects(prep, NOBODY, None, &FsckMend::Purge(PoolId(1)))).expect("queued");
     let purge: Purge = postcard::from_bytes(&rows.0[&key::purge(NOBODY)]).expect("decodes");
     assert!(purge.deleted && purge.strays && purge.truncations == [Truncation { seq: 50, size: 0 }]);
     assert_eq!(rows.suspects(&[objects(), vec![object(NOBODY, 4, 5000)]].concat()), []);
-    rows.prep(|prep| prep.mend_objects(FILE, None, &FsckMend::Purge(PoolId(1)))).expect_err("it exists");
+    rows.prep(|prep| check::mend_objects(prep, FILE, None, &FsckMend::Purge(PoolId(1))))
+        .expect_err("it exists");
 }
 
 #[test]

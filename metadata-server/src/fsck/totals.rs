@@ -37,8 +37,6 @@ pub struct TotalsChecker {
     directories: BTreeMap<u64, Directory>,
     /// What each directory's rows say, less what is in it.
     excess: BTreeMap<u64, Usage>,
-    /// Kept only by [`Self::end_part`].
-    parents: BTreeMap<u64, u64>,
     pending: Vec<(u64, Usage)>,
     /// What each quota has used, less its directory's totals.
     quotas: BTreeMap<u64, Usage>,
@@ -96,14 +94,7 @@ impl TotalsChecker {
         }
     }
 
-    /// All rows were handed in for one part. Its shares stay in memory.
-    pub fn end_part(&mut self) {
-        self.parents
-            .extend(self.directories.iter().filter_map(|(id, directory)| Some((*id, directory.parent?))));
-        self.charge_part();
-    }
-
-    /// As [`Self::end_part`], but hands out the shares, for [`Self::add_share`]. There are none while the tree is being counted.
+    /// All rows were handed in for one part. Hands out its shares, for [`Self::add_share`]. There are none while the tree is being counted.
     pub fn take_shares(&mut self) -> impl Iterator<Item = (InodeId, Bytes)> + use<> {
         self.charge_part();
         let is_complete = self.ledger.phase == Phase::Complete;
@@ -144,14 +135,8 @@ impl TotalsChecker {
     }
 
     /// The directories whose totals or quota are wrong by themselves, not through a subdirectory. `None` if the tree was being
-    /// counted.
-    pub fn finish(mut self) -> Option<Vec<InodeId>> {
-        let parents = Vec::from_iter(std::mem::take(&mut self.parents));
-        self.finish_with(&parents)
-    }
-
-    /// As [`Self::finish`], after [`Self::take_shares`]. `parents` has each named directory with its parent, and is sorted.
-    pub fn finish_with(mut self, parents: &[(u64, u64)]) -> Option<Vec<InodeId>> {
+    /// counted. `parents` has each named directory with its parent, and is sorted.
+    pub fn finish(mut self, parents: &[(u64, u64)]) -> Option<Vec<InodeId>> {
         if self.ledger.phase != Phase::Complete {
             return None;
         }

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 /// Where and how a metadata server serves ZooKeeper clients.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ZooKeeperOptions {
     /// The plaintext port.
     pub listen: Option<SocketAddr>,
@@ -24,7 +23,6 @@ impl ZooKeeperOptions {
 
 /// The TLS port. All files are PEM.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ZooKeeperTlsOptions {
     /// Its address.
     pub listen: SocketAddr,

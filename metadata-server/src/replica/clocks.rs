@@ -17,21 +17,21 @@ const EXPIRED_AT_ONCE: usize = 16;
 
 /// One session's clock.
 #[derive(Debug)]
-pub struct Clock {
+pub(crate) struct Clock {
     /// The replicated record.
-    pub session: Session,
+    pub(crate) session: Session,
     /// When it was last heard of.
-    pub heard: u64,
+    pub(crate) heard: u64,
     /// Its expiry has been proposed, or it is stale.
-    pub expiring: bool,
+    pub(crate) expiring: bool,
     /// Sequences whose replies are stored.
-    pub replies: BTreeSet<u64>,
+    pub(crate) replies: BTreeSet<u64>,
 }
 
 impl Clock {
     /// Whether a client with this certificate opened the session with `nonce`. The nonces of data servers' sessions
     /// are no secret, so they prove nothing.
-    pub fn is_of(&self, certificate: &str, nonce: u128) -> bool {
+    pub(crate) fn is_of(&self, certificate: &str, nonce: u128) -> bool {
         let session = &self.session;
         session.kind == SessionKind::Client && session.nonce == nonce && session.certificate == certificate
     }
@@ -126,5 +126,64 @@ impl<D: Disk + ?Sized> Replica<D> {
     pub(crate) fn goes_on(&mut self, session: SessionId) -> Result<bool, MetaError> {
         let record = self.machine.proposed().get(&key::session(session));
         Ok(self.stored(record)?.is_some())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use protocol::meta::ClientInfo;
+    use protocol::{DataServerId, Timestamp};
+
+    pub(crate) fn session(timeout_ms: u32) -> Session {
+        Session {
+            nonce: 7,
+            timeout_ms,
+            certificate: "client".into(),
+            info: ClientInfo::default(),
+            kind: SessionKind::Client,
+            opened: Timestamp::default(),
+        }
+    }
+
+    #[test]
+    fn a_silent_session_expires_once() {
+        let (mut clocks, mut tick) = (inherit_clocks(0, [(SessionId(1), session(1000))]), 0);
+        assert!(expired(&mut clocks, &mut tick, 1000).is_empty());
+        note_heard(&mut clocks, 1000, SessionId(1));
+        for now in (1100..=2500).step_by(100) {
+            assert!(expired(&mut clocks, &mut tick, now).is_empty(), "at {now}");
+        }
+        assert_eq!(expired(&mut clocks, &mut tick, 2600), [SessionId(1)]);
+        assert!(expired(&mut clocks, &mut tick, 2700).is_empty());
+    }
+
+    #[test]
+    fn many_sessions_end_a_few_at_a_time() {
+        let data = Session { kind: SessionKind::Data(DataServerId(1)), ..session(1000) };
+        let clients = (1..=40).map(|id| (SessionId(id), session(1000)));
+        let (mut clocks, mut tick) = (inherit_clocks(0, clients.chain([(SessionId(99), data)])), 0);
+        assert!(expired(&mut clocks, &mut tick, 1000).is_empty());
+        let ended = [1600, 1700, 1800, 1900].map(|now| expired(&mut clocks, &mut tick, now));
+        assert_eq!(ended.each_ref().map(Vec::len), [16, 16, 9, 0]);
+        assert_eq!(ended[0][0], SessionId(99), "everybody waits for its groups");
+    }
+
+    #[test]
+    fn a_pause_of_the_server_is_not_held_against_its_clients() {
+        let (mut clocks, mut tick) = (inherit_clocks(0, [(SessionId(1), session(1000))]), 0);
+        assert!(expired(&mut clocks, &mut tick, 100).is_empty());
+        assert!(expired(&mut clocks, &mut tick, 60_000).is_empty(), "the server slept for a minute");
+    }
+
+    #[test]
+    fn a_session_answers_to_its_own_client_only() {
+        let server = Session { kind: SessionKind::Data(DataServerId(1)), ..session(1000) };
+        let clocks = inherit_clocks(0, [(SessionId(1), server), (SessionId(2), session(1000))]);
+        let owned =
+            |certificate, nonce| Vec::from_iter(clocks.values().map(|clock| clock.is_of(certificate, nonce)));
+        assert_eq!(owned("client", 7), [false, true], "not the data server's, whose nonce is known");
+        assert_eq!(owned("another", 7), [false; 2]);
+        assert_eq!(owned("client", 8), [false; 2]);
     }
 }

@@ -90,8 +90,6 @@ pub(crate) struct Options {
     pub(crate) entry_bytes: usize,
     /// `None` for the default.
     pub(crate) leases_max: Option<usize>,
-    pub(crate) keeps_journal: bool,
-    pub(crate) records_terms: bool,
 }
 
 /// See the module. `D` is the state's bottom layer.
@@ -154,13 +152,7 @@ impl<D: Disk> Replica<D> {
     pub(crate) fn new(config: CoreConfig, disk: D) -> Result<Self, StoreError> {
         Ok(Self {
             config,
-            options: Options {
-                turn_rows: u64::MAX,
-                entry_bytes: ENTRY_BYTES_DEFAULT,
-                leases_max: None,
-                keeps_journal: false,
-                records_terms: false,
-            },
+            options: Options { turn_rows: u64::MAX, entry_bytes: ENTRY_BYTES_DEFAULT, leases_max: None },
             version: Version::up_to(version::NEWEST),
             role: Role::Looking,
             since: 0,

@@ -27,7 +27,6 @@ pub(crate) type Calls = Vec<(DataServerId, SocketAddr, DataCall)>;
 
 /// As a [`Trim`], of the extensible protocol.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct DataCalls {
     /// To be handed back.
     pub number: u64,
@@ -42,18 +41,22 @@ impl From<Trim> for DataCalls {
 }
 
 pub(crate) fn refined(requests: Requests, versioning: Option<&Versioning>) -> Calls {
-    let call = |request| DataCall::new(request, channel_kind::DATA, versioning.cloned());
+    let call = |request| DataCall { request, form: channel_kind::DATA, versioning: versioning.cloned() };
     requests.into_iter().map(|(server, address, request)| (server, address, call(request))).collect()
 }
 
 /// A data server did not do what it was asked.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
-pub struct TrimFailed {
-    /// The data server that did not answer at all, if that is why: nothing else waits for it in this pass.
-    pub silent: Option<DataServerId>,
-    /// For people.
-    pub why: String,
+pub enum TrimFailed {
+    /// It did not answer at all, so nothing else waits for it in this pass.
+    #[error("data server {0} does not answer: {1}")]
+    Silent(DataServerId, String),
+    /// It answered with an error.
+    #[error("data server {0}: {1}")]
+    Refused(DataServerId, protocol::data::DataError),
+    /// Its answer makes no sense.
+    #[error("{0}")]
+    Unexpected(String),
 }
 
 /// The driver gets each as the action of the same name.

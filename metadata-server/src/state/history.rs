@@ -98,11 +98,12 @@ impl History {
 
     /// The mark of the state that has this row.
     pub(crate) fn mark(&self, generation: Generation, revision: u64) -> Mark {
-        let mut mark = Mark::default();
-        (mark.generation, mark.revision, mark.term) =
-            (generation.number, revision, self.term_at(revision).unwrap_or(0));
-        mark.restored_at = if generation.number == 0 { 0 } else { generation.revision };
-        mark
+        Mark {
+            generation: generation.number,
+            revision,
+            term: self.term_at(revision).unwrap_or(0),
+            restored_at: if generation.number == 0 { 0 } else { generation.revision },
+        }
     }
 
     /// Whether the state at `own` has come through `seen`, or has replaced it by a restore that reuses no number.

@@ -2,9 +2,9 @@
 //!
 //! * [`prep`] turns a request into a [`txn::Txn`] on the leader; it may fail with an errno.
 //! * [`machine::Machine::apply`] is the one function that changes committed state, on every replica.
-//! * [`read`] answers what changes nothing, from committed state.
+//! * [`read`](crate::tree::files::read) answers what changes nothing, from committed state.
 //!
-//! Features have their own rows and changes in `cluster` and `tree`. Their public items are exported here.
+//! Features have their own rows and changes in `cluster` and `tree`.
 //!
 //! Architecture invariant: nothing here does I/O (beyond reading the [`layers::Disk`] it is given), reads a
 //! clock, draws a random number or knows tokio.
@@ -24,10 +24,6 @@ pub(crate) mod rows;
 pub mod transfer;
 pub mod txn;
 mod work;
-
-pub use crate::cluster::placement::{balance, forecast, planner};
-pub use crate::tree::check::examine;
-pub use crate::tree::files::read;
 
 pub(crate) use found::{Found, find, row};
 pub(crate) use layers::{Disk, Draft, StoreError, View, Writes};

@@ -18,12 +18,12 @@
 //! | `interface` | what the cluster asks of the namespace |
 
 mod activity;
-pub(crate) mod check;
+pub mod check;
 mod claim;
 pub(crate) mod context;
 pub(crate) mod coordination;
 mod description;
-pub(crate) mod files;
+pub mod files;
 pub(crate) mod guard;
 pub(crate) mod half;
 mod interface;
@@ -33,7 +33,7 @@ pub(crate) mod object;
 pub(crate) mod pipeline;
 pub(crate) mod purge;
 pub(crate) mod quota;
-pub(crate) mod sessions;
+pub mod sessions;
 pub(crate) mod snapshot;
 pub(crate) mod stuck;
 pub(crate) mod trash;

@@ -84,7 +84,7 @@ impl Leader {
         for client in [WRITER, HOLDER, SQUASHED] {
             let (mut scope, address) = (Scope::default(), ([127, 0, 0, 1], 1).into());
             scope.root_squash = client == SQUASHED;
-            leader.core.handle_connected_within(client, peer(Role::Client, 1), &scope, address);
+            leader.core.handle_connected(client, peer(Role::Client, 1), &scope, address);
             let open = MetaRequest::OpenSession {
                 nonce: client.into(),
                 timeout_ms: 9_000,

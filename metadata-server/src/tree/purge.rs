@@ -325,7 +325,9 @@ impl Purger {
             }
             Err(error) => {
                 tracing::debug!("objects of inode {} come later: {error}", item.inode());
-                self.silent.extend(error.silent);
+                if let TrimFailed::Silent(server, _) = error {
+                    self.silent.insert(server);
+                }
                 self.purge_next(cx);
             }
         }
@@ -344,7 +346,7 @@ fn stamp_of(cx: &Context<'_>, item: &Item) -> Result<Option<u64>, String> {
 
 /// Where the bytes of a file end that was measured from the chunk of its committed size on.
 pub(super) fn end_in(cx: &Context<'_>, id: InodeId, replies: &[DataReply]) -> Result<u64, TrimFailed> {
-    let failed = |why: String| TrimFailed { silent: None, why };
+    let failed = TrimFailed::Unexpected;
     let state = cx.replica.machine.committed();
     let inode = load::<Inode>(&state, &key::inode(id));
     let Some(inode) = inode.map_err(|error| failed(error.to_string()))? else { return Ok(0) };

@@ -49,8 +49,10 @@ impl StuckSweeps {
     }
 }
 
-/// [`TrimFailed`] is released, and has the data server's error only as text.
 fn lasting_cause(failure: &TrimFailed) -> Option<Errno> {
-    let causes = [(DataError::Full, Errno::ENOSPC), (DataError::Corrupt(String::new()), Errno::EIO)];
-    causes.into_iter().find(|(error, _)| failure.why.contains(&error.to_string())).map(|(_, errno)| errno)
+    match failure {
+        TrimFailed::Refused(_, DataError::Full) => Some(Errno::ENOSPC),
+        TrimFailed::Refused(_, DataError::Corrupt(_)) => Some(Errno::EIO),
+        _ => None,
+    }
 }

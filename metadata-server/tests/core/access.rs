@@ -18,8 +18,12 @@ fn unwrapped(response: Response) -> Result<Reply, String> {
 }
 
 fn machine(key: u8, roles: &[Certificate]) -> JoinRequest {
-    let mut request = JoinRequest::default();
-    (request.secret, request.machine, request.roles) = (SECRET, "node".into(), roles.to_vec());
+    let mut request = JoinRequest {
+        secret: SECRET,
+        machine: "node".into(),
+        roles: roles.to_vec(),
+        ..JoinRequest::default()
+    };
     request.keys[0] = vec![key];
     request
 }
@@ -43,7 +47,12 @@ impl Rig {
         let (cluster, fingerprint) = (ClusterId([7; 16]), Fingerprint([0; 32]));
         let peer =
             PeerIdentity { cluster, role, name: name.into(), id: 1, limits: Limits::NONE, fingerprint };
-        self.core.handle_connected(connection, Arc::new(peer), ([127, 0, 0, 1], 1).into());
+        self.core.handle_connected(
+            connection,
+            Arc::new(peer),
+            &Default::default(),
+            ([127, 0, 0, 1], 1).into(),
+        );
         self.core.handle_access(connection, token, request, &mut self.quorum, now);
         self.poll();
         self.settle();
@@ -68,7 +77,7 @@ impl Rig {
     fn begin_join(&mut self, request: JoinRequest) -> u64 {
         self.asked += 1;
         let now = self.now();
-        self.core.handle_join(self.asked, request, &mut self.quorum, now);
+        self.core.handle_join(self.asked, request, Vec::new(), &mut self.quorum, now);
         self.poll();
         self.asked
     }

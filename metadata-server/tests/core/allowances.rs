@@ -51,9 +51,9 @@ fn each_session_gets_a_share_of_the_room_that_is_left() {
     let terms = volume.lease(one, file);
     assert_eq!(
         (terms.grants[0].quota, terms.allowances),
-        (Some(top), vec![(top, Amount::new(BYTES / 4, 10))])
+        (Some(top), vec![(top, Amount { bytes: BYTES / 4, inodes: 10 })])
     );
-    assert_eq!(volume.lease(other, top).allowances, [(top, Amount::new(BYTES * 3 / 16, 7))]);
+    assert_eq!(volume.lease(other, top).allowances, [(top, Amount { bytes: BYTES * 3 / 16, inodes: 7 })]);
 }
 
 #[test]
@@ -61,8 +61,11 @@ fn a_batch_beyond_its_allowance_has_no_effect() {
     let (mut volume, top, file) = limited();
     let one = volume.rig.mount(1);
     volume.lease(one, file);
-    let grow =
-        |size| move |batch: &mut Batch| batch.changes = vec![Deferred::new(resize(file, size), TIME, None)];
+    let grow = |size| {
+        move |batch: &mut Batch| {
+            batch.changes = vec![Deferred { op: resize(file, size), time: TIME, created: None }]
+        }
+    };
     assert!(matches!(volume.try_terms(one, &[top], grow(BYTES / 4 + 1)), Err(MetaError::Refused(_))));
     let (_, terms) = volume.terms(one, &[top], grow(BYTES / 4));
     assert_eq!(terms.allowances[0].1.bytes, BYTES * 3 / 16);

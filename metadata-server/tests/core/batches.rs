@@ -41,7 +41,7 @@ impl Rig {
 }
 
 fn creation(text: &str, number: InodeId) -> Deferred {
-    Deferred::new(create(text, None), TIME, Some(number))
+    Deferred { op: create(text, None), time: TIME, created: Some(number) }
 }
 
 #[test]
@@ -88,10 +88,12 @@ fn a_batch_with_a_change_outside_its_leases_or_numbers_has_no_effect() {
     let one = rig.mount(1);
     let unleased = rig.file(one, "old");
     let number = rig.lease_root(one);
-    for wrong in [Deferred::new(chmod(unleased), TIME, None), creation("g", number), creation("g", unleased)]
-    {
-        let mut batch = Batch::default();
-        batch.changes = vec![creation("f", number), wrong];
+    for wrong in [
+        Deferred { op: chmod(unleased), time: TIME, created: None },
+        creation("g", number),
+        creation("g", unleased),
+    ] {
+        let mut batch = Batch { changes: vec![creation("f", number), wrong], ..Batch::default() };
         assert!(matches!(rig.try_batch(one, batch), Err(MetaError::Refused(_))));
         assert!(!rig.exists(number));
     }
@@ -131,7 +133,9 @@ fn a_later_change_has_a_later_time_unless_the_mounts_clock_is_far_ahead() {
         let number = rig.lease_root(one);
         let now = rig.batch(one, |_| {}).now;
         let time = Timestamp { seconds: now.seconds + ahead, ..now };
-        rig.batch(one, |batch| batch.changes = vec![Deferred::new(create("f", None), time, Some(number))]);
+        rig.batch(one, |batch| {
+            batch.changes = vec![Deferred { op: create("f", None), time, created: Some(number) }]
+        });
         let next = rig.file(one, "g");
         assert_eq!(rig.fetch(one, Fetch::Attributes(next)).items[0].attr.mtime > time, is_later);
     }
@@ -145,8 +149,11 @@ fn a_watcher_sees_each_change_of_a_batch_and_ends_the_deferral() {
     rig.apply(watcher, [Op::Watch("/".into())]);
     let (start, second) = (rig.revision(), InodeId(number.0 + 1));
     rig.batch(one, |batch| {
-        batch.changes =
-            vec![creation("z", number), creation("a", second), Deferred::new(unlink("z"), TIME, None)];
+        batch.changes = vec![
+            creation("z", number),
+            creation("a", second),
+            Deferred { op: unlink("z"), time: TIME, created: None },
+        ];
         batch.returns = vec![(InodeId::ROOT, Parts::NONE)];
     });
     assert_eq!(rig.changes(watcher, "/", start), ["created /z", "created /a", "deleted /z"]);

@@ -32,8 +32,8 @@ impl Rig {
 }
 
 fn certificate(machine: &str, role: Certificate, id: u32) -> fleet::Certificate {
-    let mut certificate = fleet::Certificate::default();
-    certificate.holder = Holder::of_machine(machine, role, id);
+    let mut certificate =
+        fleet::Certificate { holder: Holder::of_machine(machine, role, id), ..fleet::Certificate::default() };
     certificate.holder.lifetime_s = 3600;
     certificate
 }
@@ -86,7 +86,7 @@ fn rejoining_needs_a_token_that_allows_as_much_and_no_revocation() {
     let rejoin = |rig: &mut Rig, key, role| {
         rig.asked += 1;
         let now = rig.now();
-        rig.core.handle_rejoin(
+        rig.core.handle_join(
             rig.asked,
             machine(key, &[]),
             vec![certificate("node", role, 1)],
@@ -123,7 +123,6 @@ fn a_certificate_that_is_not_renewed_is_a_warning_until_it_is_revoked() {
 #[test]
 fn the_journal_has_each_event_once_whoever_leads() {
     let mut rig = Rig::with_token(&[Client], 1);
-    rig.core.keep_journal();
     rig.join(machine(1, &[])).unwrap();
     assert!(rig.join(machine(2, &[])).is_err());
     rig.events();

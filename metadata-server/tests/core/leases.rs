@@ -62,9 +62,11 @@ impl Rig {
     /// Acknowledges the recalls that `owner` got, and returns them.
     pub(super) fn acknowledge(&mut self, owner: Owner, open: &[(InodeId, u64)]) -> Vec<(InodeId, Parts)> {
         let recall = |notice| if let Notice::Recall(recall) = notice { Some(recall) } else { None };
-        let mut release = Release::default();
-        release.leases = self.told(owner).into_iter().filter_map(recall).collect::<Vec<Recall>>();
-        release.open = open.to_vec();
+        let mut release = Release {
+            leases: self.told(owner).into_iter().filter_map(recall).collect::<Vec<Recall>>(),
+            open: open.to_vec(),
+            ..Release::default()
+        };
         let recalled = release.leases.iter().map(|recall| (recall.inode, recall.parts)).collect();
         self.call(owner, Request::Release(release), None).expect("a release");
         recalled
@@ -236,8 +238,7 @@ fn a_release_that_met_overload_frees_its_pin_when_it_is_repeated() {
     rig.renew_for(HORIZON_MS, &[other]);
     done(rig.change(other, unlink("f"), Some(ticket)));
     let [Notice::Recall(recall)] = rig.told(one)[..] else { panic!("there is one recall") };
-    let mut release = Release::default();
-    release.leases = vec![recall];
+    let mut release = Release { leases: vec![recall], ..Release::default() };
     rig.quorum.is_overloaded = true;
     assert_eq!(rig.call(one, Request::Release(release.clone()), None), Err(MetaError::Overloaded));
     rig.quorum.is_overloaded = false;
@@ -296,7 +297,11 @@ fn a_reader_downgrades_an_exclusive_lease_and_gets_none_beside_a_writer() {
     let ticket = queued(rig.call(reader, Request::Fetch(Fetch::Attributes(inode)), None), writer);
     assert_eq!(rig.told(writer), [Notice::Meta(Push::Settle(inode))]);
     let mut change = LeaseChange::new(inode, WriteMode::Shared);
-    change.appended = Some(Appended::new(grant.view.expect("a file").truncate_seq(), 100_500, 0));
+    change.appended = Some(Appended {
+        truncate_seq: grant.view.expect("a file").truncate_seq(),
+        end: 100_500,
+        allocated: 0,
+    });
     assert_eq!(granted(rig.change_lease(writer, change, None)).mode, WriteMode::Shared);
     assert_eq!(rig.told(reader), [Notice::Retry(ticket)]);
     let Ok(Reply::Fetched(fetched)) =

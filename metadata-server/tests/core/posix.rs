@@ -253,8 +253,7 @@ fn a_running_program_is_not_overwritten_and_a_reference_keeps_it() {
     let [running, referring] =
         [Purpose::Execution, Purpose::Reference].map(|purpose| (file, purpose.handle(1)));
     let release = |rig: &mut Rig, open: &[(InodeId, u64)], closed: &[(InodeId, u64)]| {
-        let mut release = Release::default();
-        (release.open, release.closed) = (open.to_vec(), closed.to_vec());
+        let mut release = Release { open: open.to_vec(), closed: closed.to_vec(), ..Release::default() };
         rig.call(b, Request::Release(release), None).expect("a release");
     };
     release(&mut rig, &[running, referring], &[]);
@@ -286,8 +285,8 @@ fn a_release_that_exceeds_a_transaction_is_repeated_until_no_pin_is_left() {
             let name = format!("user.{attribute:0>240}");
             rig.write(a, rig.sequence, set(file, name.as_bytes(), Vec::new())).expect("an attribute");
         }
-        let mut opening = Release::default();
-        opening.open = vec![(file, Purpose::Reference.handle(number))];
+        let mut opening =
+            Release { open: vec![(file, Purpose::Reference.handle(number))], ..Release::default() };
         release.closed.extend(&opening.open);
         rig.call(b, Request::Release(opening), None).expect("a release");
         rig.write(a, rig.sequence, unlink("file")).expect("an unlink");

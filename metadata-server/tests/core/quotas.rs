@@ -60,7 +60,7 @@ impl Volume {
     fn downgrade(&mut self, owner: Owner, (inode, truncate_seq): (InodeId, u64), end: u64) {
         assert!(self.rig.told(owner).contains(&Notice::Meta(Push::Settle(inode))), "no recall");
         let mut change = LeaseChange::new(inode, WriteMode::Extending);
-        change.appended = Some(Appended::new(truncate_seq, end, 0));
+        change.appended = Some(Appended { truncate_seq, end, allocated: 0 });
         self.rig.change_lease(owner, change, None).expect("a downgrade");
     }
 }
@@ -226,7 +226,8 @@ fn nothing_is_deferred_below_a_quota() {
     assert_eq!(volume.rig.leased(one, top, 0), [], "the caller would wait for ever");
     let time = volume.rig.now().wall;
     volume.rig.batch(one, |batch| {
-        batch.changes = vec![Deferred::new(node(inner, "f", FileKind::File, 1, 0o600), time, Some(number))];
+        batch.changes =
+            vec![Deferred { op: node(inner, "f", FileKind::File, 1, 0o600), time, created: Some(number) }];
         batch.returns = vec![(inner, Parts::NONE), (number, Parts::NONE)];
     });
     volume.limit(top, None, Some(10)).expect("nothing is deferred");

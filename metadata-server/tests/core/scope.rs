@@ -65,7 +65,7 @@ impl Rig {
         let (cluster, fingerprint, role) = (ClusterId([7; 16]), Fingerprint([0; 32]), Certificate::Client);
         let peer =
             PeerIdentity { cluster, role, name: "guest".into(), id: 2, limits: Limits::NONE, fingerprint };
-        self.core.handle_connected_within(self.asked, Arc::new(peer), scope, ([127, 0, 0, 1], 1).into());
+        self.core.handle_connected(self.asked, Arc::new(peer), scope, ([127, 0, 0, 1], 1).into());
         self.asked
     }
 
@@ -205,8 +205,7 @@ fn a_file_is_inside_while_one_of_its_names_is() {
 #[test]
 fn a_claimed_handle_keeps_only_what_was_inside_when_it_was_removed() {
     let Tree { mut rig, admin, guest, a, top, file, secret } = tree(false);
-    let mut release = Release::default();
-    release.open = vec![(file, 1), (secret, 2)];
+    let mut release = Release { open: vec![(file, 1), (secret, 2)], ..Release::default() };
     rig.call(guest, Request::Release(release), None).expect("handles are taken on trust");
     rig.answer(admin.connection, MetaRequest::OpenFile { inode: secret, handle: 1 }).expect("it opens");
     for op in [remove(top, "file"), remove(a, "secret")] {
@@ -223,7 +222,7 @@ fn a_claimed_handle_keeps_only_what_was_inside_when_it_was_removed() {
 fn no_lease_and_no_view_of_anything_outside_is_handed_out() {
     let Tree { mut rig, admin, guest, a, top, file, secret } = tree(false);
     assert_eq!(rig.granted(guest, &[a, secret, top, file]), [top, file], "nor the subtree's siblings");
-    let deferred = Deferred::new(chmod(secret), Timestamp::default(), None);
+    let deferred = Deferred { op: chmod(secret), time: Timestamp::default(), created: None };
     assert!(matches!(
         rig.send_batch(guest, |batch| batch.changes = vec![deferred]),
         Err(MetaError::Refused(_))
@@ -304,7 +303,7 @@ fn a_squashed_client_has_no_rights_of_root() {
     assert_eq!(postcard::from_bytes(&failure), Ok(Failure { index: 1, errno: Errno::EACCES }));
 
     assert_eq!(rig.granted(guest, &[public, sticky, file]), [file]);
-    let deferred = Deferred::new(to_root, Timestamp::default(), None);
+    let deferred = Deferred { op: to_root, time: Timestamp::default(), created: None };
     assert_eq!(rig.send_batch(guest, |batch| batch.changes = vec![deferred]), Err(Errno::EPERM.into()));
 }
 

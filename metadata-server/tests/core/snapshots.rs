@@ -210,9 +210,12 @@ fn a_restore_fills_a_file_again_after_a_write_that_was_not_committed() {
             })
             .expect("it is held");
         volume.run(WriteOp::ReleaseHold { inode: file, dirty: false }).expect("it ends");
-        let mut job = Job::default();
-        (job.snapshot, job.source, job.place) =
-            (volume.take(top, 1), vec![name("a")], vec![name("top"), name("a")]);
+        let mut job = Job {
+            snapshot: volume.take(top, 1),
+            source: vec![name("a")],
+            place: vec![name("top"), name("a")],
+            ..Job::default()
+        };
         let ask = |volume: &mut Volume, op| match volume.snapshots(Ask::Restore(Box::new((job.clone(), op))))
         {
             Ok(snapshot::Reply::Restored(outcome)) => outcome,

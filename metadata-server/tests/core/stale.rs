@@ -189,10 +189,10 @@ fn backups_and_reports_leave_a_stale_session_alone() {
     volume.rig.pass(SILENCE_MS, &[admin]);
 
     volume.try_totals(InodeId::ROOT).expect("totals");
-    let listing = trash::Request::new(
-        User { uid: 0, gids: Vec::new() },
-        trash::Action::List { path: b"/".into(), after: 0 },
-    );
+    let listing = trash::Request {
+        user: User { uid: 0, gids: Vec::new() },
+        action: trash::Action::List { path: b"/".into(), after: 0 },
+    };
     volume.rig.call(admin, Request::Trash(listing), None).expect("a listing");
     let backup = volume.rig.ask(admin.connection, MetaRequest::Backup);
     volume.rig.pass(2_000, &[admin]);

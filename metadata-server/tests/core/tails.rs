@@ -13,7 +13,7 @@ impl Rig {
     fn with_tail(&mut self, owner: Owner, batch: Batch, op: WriteOp, created: Option<InodeId>) -> Response {
         self.sequence += 1;
         let (sequence, low_water, extras) = (self.sequence, self.sequence, Extras::default());
-        let tail = Box::new(Tail::new(op, None, Vec::new(), created));
+        let tail = Box::new(Tail { op, qualifier: None, preconditions: Vec::new(), created });
         self.call(owner, Request::BatchWithTail { sequence, low_water, batch, extras, tail }, None)
     }
 
@@ -26,9 +26,11 @@ impl Rig {
         let number = self.reserve(owner);
         let reply = self.with_tail(owner, Batch::default(), create("f", None), Some(number));
         assert_eq!(granted(reply), [number]);
-        let mut batch = Batch::default();
-        (batch.changes, batch.returns) =
-            (vec![Deferred::new(chmod(number), TIME, None)], vec![(number, Parts::NONE)]);
+        let mut batch = Batch {
+            changes: vec![Deferred { op: chmod(number), time: TIME, created: None }],
+            returns: vec![(number, Parts::NONE)],
+            ..Batch::default()
+        };
         (number, batch)
     }
 }

@@ -116,21 +116,8 @@ impl Volume {
         self.rig.core.machine().committed().scan(&[0], &[0xff], usize::MAX).expect("memory")
     }
 
-    /// What fsck says of the totals, in two parts.
+    /// As the command finds them: each part sees only its rows, and the shares leave memory.
     fn wrong_totals(&self) -> Option<Vec<InodeId>> {
-        let (mut checker, rows) = (TotalsChecker::default(), self.rows());
-        for number in 0..2 {
-            let needed = rows.iter().filter(|(row, _)| Checker::needs_row(row));
-            needed.for_each(|(row, value)| checker.row(Part { number, of: 2 }, row, value));
-            checker.end_part();
-        }
-        let wrong = checker.finish();
-        assert_eq!(self.wrong_totals_by_shares(), wrong);
-        wrong
-    }
-
-    /// The same as the command finds it: each part sees only its rows, and the shares leave memory.
-    fn wrong_totals_by_shares(&self) -> Option<Vec<InodeId>> {
         let (mut totals, mut shares, mut parents) = (TotalsChecker::default(), Vec::new(), Vec::new());
         let (rows, parts) = (self.rows(), [0, 1, 2].map(|number| Part { number, of: 3 }));
         for part in parts {
@@ -152,7 +139,7 @@ impl Volume {
             totals.end_shares();
         }
         parents.sort_unstable();
-        totals.finish_with(&parents)
+        totals.finish(&parents)
     }
 
     #[track_caller]

@@ -28,7 +28,7 @@ impl Volume {
     }
 
     fn trash(&mut self, (owner, uid): Caller, action: Action) -> Result<trash::Reply, MetaError> {
-        let request = trash::Request::new(User { uid, gids: vec![uid] }, action);
+        let request = trash::Request { user: User { uid, gids: vec![uid] }, action };
         match self.rig.call(owner, Request::Trash(request), None)? {
             Reply::Trash(reply) => Ok(reply),
             other => panic!("a request about the trash was answered by {other:?}"),
@@ -153,7 +153,7 @@ fn a_list_waits_for_deferred_removals() {
     volume.rig.batch(one, |batch| batch.wanted = vec![(ROOT, 0), (file, 0)]);
     assert_eq!(volume.trash(root, Action::List { path: b"/f".to_vec(), after: 0 }), Err(MetaError::Busy));
     volume.rig.batch(one, |batch| {
-        batch.changes = vec![Deferred::new(unlink("f"), Timestamp::default(), None)];
+        batch.changes = vec![Deferred { op: unlink("f"), time: Timestamp::default(), created: None }];
         batch.returns = vec![(ROOT, Parts::NONE), (file, Parts::NONE)];
     });
     volume.tick();

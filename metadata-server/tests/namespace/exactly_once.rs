@@ -5,6 +5,7 @@ use super::world::{Replica, World};
 use metadata_server::state::key;
 use metadata_server::state::layers::View;
 use metadata_server::state::prep::{Prep, PrepError};
+use metadata_server::tree::sessions;
 use protocol::meta::{MetaError, MetaReply, NewNode, ReadOp, WriteOp};
 use protocol::{EntryName, Errno, FileKind, InodeId, Timestamp};
 use zab::Zxid;
@@ -118,7 +119,8 @@ fn a_file_whose_name_goes_waits_for_the_retry_that_opens_it() {
     world.write_as(session, 1, op.clone()).expect("the name is free");
     world.settle();
     world.change_leader(0, true, false);
-    let prepared = world.leader.machine.prepare(Timestamp::default(), |prep| prep.opened_by_replies(session));
+    let prepared =
+        world.leader.machine.prepare(Timestamp::default(), |prep| sessions::opened_by_replies(prep, session));
     let (_, unseen) = prepared.expect("memory reads");
     let inode = unseen[0].1;
     for attached in [session, other] {
@@ -158,9 +160,9 @@ fn the_end_of_a_large_session_comes_in_pieces() {
         step(&|prep| prep.execute(session, &file(handle)).map(drop));
     }
     let mut pieces = 1;
-    let mut left = step(&|prep| prep.end_session(session, true));
+    let mut left = step(&|prep| sessions::end_session(prep, session, true));
     while left > 0 {
-        left = step(&|prep| prep.go_on_ending(session));
+        left = step(&|prep| sessions::go_on_ending(prep, session));
         pieces += 1;
     }
     assert!(pieces > 1 && largest < TXN_BYTES_MAX / 2, "{pieces} pieces, the largest of {largest} bytes");

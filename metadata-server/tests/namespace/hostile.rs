@@ -6,6 +6,7 @@
 
 use super::invariants::check;
 use super::world::World;
+use metadata_server::cluster::map;
 use metadata_server::state::prep::PrepError;
 use protocol::meta::{NewNode, ReadOp, WriteOp};
 use protocol::{DataServerId, EntryName, FileKind, InodeId, PgId, SessionId};
@@ -92,7 +93,7 @@ fn whatever_data_servers_propose_the_map_stays_sound() {
             let (pg, change): (PgId, _) = (any(&mut rng), any(&mut rng));
             let version = u64::from(rng.next_u32() % 3);
             let proposed = world.leader.machine.prepare(protocol::Timestamp::default(), |prep| {
-                prep.change_group(server, pg, version, &change)
+                map::change_group(prep, server, pg, version, &change)
             });
             if let Err((PrepError::Store(error), _)) = proposed {
                 panic!("seed {seed}: {error}");

@@ -84,11 +84,16 @@ fn check_fsck(tables: &Tables) {
         assert!(why.is_empty(), "fsck suspects inode {} of {why:?}", suspect.inode);
     }
     assert_eq!(check.system.compare(&check.counts), [], "fsck counts");
-    assert_eq!(cycles(check.directories), [], "fsck finds cycles");
+    assert_eq!(cycles(check.directories.clone()), [], "fsck finds cycles");
     let mut totals = TotalsChecker::default();
     tables.rows.iter().for_each(|(row, value)| totals.row(Part::ALL, row, value));
-    totals.end_part();
-    assert_eq!(totals.finish(), Some(Vec::new()), "directories whose totals fsck finds wrong");
+    for (directory, share) in totals.take_shares() {
+        totals.add_share(directory, &share);
+    }
+    totals.end_shares();
+    let mut parents = check.directories;
+    parents.sort_unstable();
+    assert_eq!(totals.finish(&parents), Some(Vec::new()), "directories whose totals fsck finds wrong");
 }
 
 /// Every pool but the default one knows how many files and directories name it.

@@ -2,6 +2,8 @@
 
 use super::pools::{Cluster, leave, sizes, why};
 use crush::{CrushMap, Draft, Mode, NewRule, RuleKind, Scratch, WEIGHT_ONE};
+use metadata_server::cluster::map;
+use metadata_server::cluster::placement;
 use protocol::DataServerId;
 use protocol::meta::{CrushChange, MetaError, PoolSettings};
 use std::collections::BTreeSet;
@@ -29,7 +31,7 @@ impl Cluster {
     }
 
     fn text(&mut self) -> String {
-        self.decide(|prep| prep.crush_text()).expect("there is a map")
+        self.decide(|prep| placement::crush_text(prep)).expect("there is a map")
     }
 
     fn changed(&mut self, change: impl FnOnce(&mut Draft)) -> String {
@@ -39,7 +41,7 @@ impl Cluster {
     }
 
     fn set_crush(&mut self, text: &str) -> Result<CrushChange, MetaError> {
-        self.decide(|prep| prep.set_crush(text, false))
+        self.decide(|prep| placement::set_crush(prep, text, false))
     }
 
     fn in_force(&self) -> CrushMap {
@@ -67,11 +69,11 @@ fn the_map_that_a_cluster_gives_moves_nothing_and_takes_new_hosts() {
     let mut cluster = Cluster::new(&["a", "b", "c", "d"]);
     cluster.set("data", sizes(3, 2)).expect("it may");
     cluster.class(1, Some("ssd")).expect("it is one");
-    cluster.decide(|prep| prep.set_in(DataServerId(4), false, false)).expect("it is there");
+    cluster.decide(|prep| map::set_in(prep, DataServerId(4), false, false)).expect("it is there");
     let (text, before) = (cluster.text(), cluster.places());
     assert_eq!(cluster.set_crush(&text), Ok(CrushChange { replicas: 96, moving: 0 }));
     assert_eq!(cluster.places(), before);
-    cluster.decide(|prep| prep.set_in(DataServerId(4), true, false)).expect("it is there");
+    cluster.decide(|prep| map::set_in(prep, DataServerId(4), true, false)).expect("it is there");
     cluster.register(5, "a new one");
     assert!(cluster.is_used(4) && cluster.is_used(5));
 }
@@ -86,11 +88,11 @@ fn replicas_are_in_different_racks_whoever_comes_and_goes() {
     cluster.register(8, "h5");
     cluster.register(8, "renamed");
     assert!(cluster.is_used(8), "its disk is in another machine");
-    cluster.decide(|prep| prep.set_in(DataServerId(2), false, false)).expect("it is there");
+    cluster.decide(|prep| map::set_in(prep, DataServerId(2), false, false)).expect("it is there");
     let without = cluster.places();
     assert!(!cluster.is_used(2) && without.iter().all(|devices| racks(devices) == 3));
     leave(&mut cluster, DataServerId(2));
-    cluster.decide(|prep| prep.remove_server(DataServerId(2))).expect("it is out");
+    cluster.decide(|prep| map::remove_server(prep, DataServerId(2))).expect("it is out");
     assert_eq!(cluster.places(), without);
     assert!(!cluster.text().contains("osd.2"));
     cluster.class(3, Some("ssd")).expect("it is one");
@@ -116,7 +118,7 @@ fn a_map_that_would_do_harm_is_refused() {
         assert!(said.contains(reason), "{said}");
     }
     let heavy = cluster.changed(|draft| draft.reweight("osd.1", 5 * WEIGHT_ONE, false).expect("a device"));
-    let change = cluster.decide(|prep| prep.set_crush(&heavy, true)).expect("it would be taken");
+    let change = cluster.decide(|prep| placement::set_crush(prep, &heavy, true)).expect("it would be taken");
     assert!(change.moving > 0);
     assert_eq!(cluster.text(), good);
 }

@@ -3,10 +3,15 @@
 use super::invariants::check;
 use super::model::Said;
 use super::world::{World, rows};
-use metadata_server::state::balance::{OVERRIDES_MAX, OverrideUpdate};
+use metadata_server::cluster::map;
+use metadata_server::cluster::map::{PgUpdate, Registration};
+use metadata_server::cluster::placement;
+use metadata_server::cluster::placement::balance::{OVERRIDES_MAX, OverrideUpdate};
+use metadata_server::cluster::pools;
 use metadata_server::state::key;
-use metadata_server::state::prep::{NewSession, PgUpdate, Prep, PrepError, Registration};
+use metadata_server::state::prep::{NewSession, Prep, PrepError};
 use metadata_server::state::record::SessionKind;
+use metadata_server::tree::sessions;
 use protocol::map::{Member, PgChange, PgConfig, Pool};
 use protocol::meta::{
     DataServerRegistration, DataServerReport, DiskRoom, LossReport, MetaError, MetaReply, NewNode,
@@ -47,7 +52,7 @@ impl Cluster {
         };
         let server = DataServerId(id);
         let registration = Registration { server, session: SessionId(u64::from(id) + 900), said: &said };
-        self.decide(|prep| prep.register(&registration)).expect("it registers");
+        self.decide(|prep| map::register(prep, &registration)).expect("it registers");
     }
 
     pub(super) fn decide<T>(
@@ -64,7 +69,7 @@ impl Cluster {
     fn change(&mut self, change: PoolChange) -> Result<Vec<String>, MetaError> {
         self.nonce += 1;
         let nonce = self.nonce;
-        self.decide(|prep| prep.change_pool(nonce, &change))
+        self.decide(|prep| pools::change_pool(prep, nonce, &change))
     }
 
     fn create_with(&mut self, name: &str, settings: PoolSettings) -> Result<Vec<String>, MetaError> {
@@ -80,7 +85,7 @@ impl Cluster {
     }
 
     pub(super) fn class(&mut self, server: u32, class: Option<&str>) -> Result<(), MetaError> {
-        self.decide(|prep| prep.set_class(DataServerId(server), class))
+        self.decide(|prep| placement::set_class(prep, DataServerId(server), class))
     }
 
     pub(super) fn pool(&self, name: &str) -> (PoolId, Pool) {
@@ -163,10 +168,10 @@ fn a_pool_is_made_once_and_with_settings_that_make_sense() {
     let create = |settings| PoolChange::Create { name: "again".into(), settings };
     for _ in 0..2 {
         let change = create(sizes(3, 2));
-        cluster.decide(|prep| prep.change_pool(77, &change)).expect("the second one is the first");
+        cluster.decide(|prep| pools::change_pool(prep, 77, &change)).expect("the second one is the first");
     }
     let change = create(sizes(3, 2));
-    assert!(why(cluster.decide(|prep| prep.change_pool(78, &change))).contains("already"));
+    assert!(why(cluster.decide(|prep| pools::change_pool(prep, 78, &change))).contains("already"));
 }
 
 #[test]
@@ -301,14 +306,14 @@ fn a_pool_goes_only_when_nothing_names_it() {
     cluster.decide(|prep| prep.finish_purge(file, &purge)).expect("swept");
     let pg = PgId { pool: PoolId(2), seed: 3 };
     let update = PgUpdate { pg, based_on: 0, config: PgConfig::default() };
-    cluster.decide(|prep| prep.update_groups(&[update])).expect("a group of it");
+    cluster.decide(|prep| map::update_groups(prep, &[update])).expect("a group of it");
     assert!(cluster.world.leader.machine.map().pgs.contains_key(&pg));
     cluster.remove("fast").expect("nothing names it");
     let map = cluster.world.leader.machine.map();
     assert!(map.pools.len() == 1 && !map.pgs.contains_key(&pg) && map.removed_pools.contains(&PoolId(2)));
     // Planned before the pool went.
     let late = PgUpdate { pg, based_on: 0, config: PgConfig::default() };
-    assert_eq!(cluster.decide(|prep| prep.update_groups(&[late])), Ok(0));
+    assert_eq!(cluster.decide(|prep| map::update_groups(prep, &[late])), Ok(0));
     cluster.create_with("fast", sizes(2, 1)).expect("the name is free");
     assert_eq!(cluster.pool("fast").0, PoolId(3), "the number is not used again");
 }
@@ -351,7 +356,7 @@ fn a_group_is_split_by_its_primary_one_step_at_a_time() {
         let (primary, in_sync) = (Some(DataServerId(1)), (1..4).map(member).collect());
         let config = PgConfig { primary, in_sync, activated: true, pg_num: 4, ..PgConfig::default() };
         let update = PgUpdate { pg: pg(seed), based_on: 0, config };
-        cluster.decide(|prep| prep.update_groups(&[update])).expect("it begins");
+        cluster.decide(|prep| map::update_groups(prep, &[update])).expect("it begins");
     }
     cluster.set("few", settings(6)).expect("more are possible");
     let config = |cluster: &Cluster, seed| cluster.world.leader.machine.map().pgs.get(&pg(seed)).cloned();
@@ -359,7 +364,7 @@ fn a_group_is_split_by_its_primary_one_step_at_a_time() {
         let version = config(cluster, seed).expect("it exists").version;
         let holders = holders.iter().map(|id| DataServerId(*id)).collect();
         let change = PgChange::Split { pg_num, holders };
-        cluster.decide(|prep| prep.change_group(DataServerId(server), pg(seed), version, &change))
+        cluster.decide(|prep| map::change_group(prep, DataServerId(server), pg(seed), version, &change))
     };
     assert!(why(split(&mut cluster, 2, 0, 6, &[1, 2, 3])).contains("not the primary"));
     for wrong in [0, 4, 9, u32::MAX] {
@@ -397,18 +402,22 @@ fn overrides_are_in_the_map_once_and_go_with_their_pool() {
     cluster.create_with("fast", sizes(2, 1)).expect("it is made");
     let known = |cluster: &Cluster| cluster.world.leader.machine.map().overrides.len();
     let update = [overrides(3, &[], &[(1, 2)]), overrides(4, &[], &[(2, 3)])];
-    assert_eq!(cluster.decide(|prep| prep.balance(77, &update)), Ok(true));
+    assert_eq!(cluster.decide(|prep| placement::balance_once(prep, 77, &update)), Ok(true));
     assert_eq!(known(&cluster), 2);
-    assert_eq!(cluster.decide(|prep| prep.balance(77, &update)), Ok(false), "a repetition");
-    assert!(why(cluster.decide(|prep| prep.balance(78, &update))).contains("changed meanwhile"));
+    assert_eq!(cluster.decide(|prep| placement::balance_once(prep, 77, &update)), Ok(false), "a repetition");
+    assert!(
+        why(cluster.decide(|prep| placement::balance_once(prep, 78, &update))).contains("changed meanwhile")
+    );
     // The planner's decision came too late for one of them.
     let update = [overrides(3, &[(1, 2)], &[(1, 4)]), overrides(4, &[(9, 9)], &[])];
-    assert_eq!(cluster.decide(|prep| prep.set_overrides(&update)), Ok(1));
+    assert_eq!(cluster.decide(|prep| placement::set_overrides(prep, &update)), Ok(1));
     let map = cluster.world.leader.machine.map().overrides.clone();
     assert_eq!(map[&PgId { pool: PoolId(2), seed: 3 }], [(DataServerId(1), DataServerId(4))]);
-    cluster.decide(|prep| prep.clear_overrides()).expect("they are dropped");
+    cluster.decide(|prep| placement::clear_overrides(prep)).expect("they are dropped");
     assert_eq!(known(&cluster), 0);
-    cluster.decide(|prep| prep.balance(79, &[overrides(3, &[], &[(1, 2)])])).expect("it is stored");
+    cluster
+        .decide(|prep| placement::balance_once(prep, 79, &[overrides(3, &[], &[(1, 2)])]))
+        .expect("it is stored");
     cluster.remove("fast").expect("nobody names it");
     assert_eq!(known(&cluster), 0);
 }
@@ -419,9 +428,9 @@ fn more_overrides_than_the_bound_are_refused() {
     let settings = PoolSettings { pg_num: Some(OVERRIDES_MAX as u32), ..sizes(1, 1) };
     cluster.create_with("fast", settings).expect("it is made");
     let all: Vec<_> = (0..OVERRIDES_MAX as u32).map(|seed| overrides(seed, &[], &[(1, 2)])).collect();
-    assert_eq!(cluster.decide(|prep| prep.set_overrides(&all)), Ok(OVERRIDES_MAX));
+    assert_eq!(cluster.decide(|prep| placement::set_overrides(prep, &all)), Ok(OVERRIDES_MAX));
     let one_more = OverrideUpdate { pg: PgId { pool: PoolId(1), seed: 0 }, ..overrides(0, &[], &[(1, 2)]) };
-    assert!(why(cluster.decide(|prep| prep.set_overrides(&[one_more]))).contains("4097 groups"));
+    assert!(why(cluster.decide(|prep| placement::set_overrides(prep, &[one_more]))).contains("4097 groups"));
     assert_eq!(cluster.world.leader.machine.map().overrides.len(), OVERRIDES_MAX);
 }
 
@@ -437,7 +446,7 @@ fn place(cluster: &mut Cluster, seed: u32, members: &[(u32, bool)]) {
     let primary = in_sync.iter().find(|member| !member.uncertain).map(|member| member.server);
     let config = PgConfig { primary, in_sync, activated: true, pg_num: 32, ..PgConfig::default() };
     let update = PgUpdate { pg: PgId { pool: PoolId(1), seed }, based_on: 0, config };
-    assert_eq!(cluster.decide(|prep| prep.update_groups(&[update])), Ok(1));
+    assert_eq!(cluster.decide(|prep| map::update_groups(prep, &[update])), Ok(1));
 }
 
 #[test]
@@ -449,7 +458,7 @@ fn a_wish_that_is_based_on_an_older_configuration_has_no_effect() {
     let before = known(&cluster);
     let mut ask = |server, version| {
         let change = PgChange::Drop(DataServerId(server));
-        cluster.decide(|prep| prep.change_group(DataServerId(1), pg, version, &change))
+        cluster.decide(|prep| map::change_group(prep, DataServerId(1), pg, version, &change))
     };
     ask(4, before.version).expect("it is the newest");
     assert!(matches!(ask(3, before.version), Err(MetaError::PgChanged { .. })));
@@ -480,7 +489,7 @@ fn a_start_with_a_little_less_free_space_moves_no_data() {
         let said =
             DataServerRegistration { capacity: gib << 30, ..said_again(&cluster, server, incarnation) };
         cluster
-            .decide(|prep| prep.register(&Registration { server, session, said: &said }))
+            .decide(|prep| map::register(prep, &Registration { server, session, said: &said }))
             .expect("it starts");
         cluster.world.leader.machine.map().crush.clone()
     };
@@ -501,12 +510,12 @@ pub(super) fn leave(cluster: &mut Cluster, server: DataServerId) {
         kind: SessionKind::Data(server),
     };
     let started = cluster.decide(|prep| {
-        let session = prep.open_session(new)?;
-        prep.register(&Registration { server, session, said: &said })?;
+        let session = sessions::open_session(prep, new)?;
+        map::register(prep, &Registration { server, session, said: &said })?;
         Ok(session)
     });
     let session = started.expect("it starts");
-    cluster.decide(|prep| prep.leave(server, session, Some("its disk failed"))).expect("it leaves");
+    cluster.decide(|prep| map::leave(prep, server, session, Some("its disk failed"))).expect("it leaves");
 }
 
 #[test]
@@ -518,7 +527,7 @@ fn a_server_whose_disk_failed_may_have_lost_something_whatever_it_says() {
     for (incarnation, is_uncertain) in [(70, true), (71, true)] {
         let said = said_again(&cluster, server, incarnation);
         cluster
-            .decide(|prep| prep.register(&Registration { server, session, said: &said }))
+            .decide(|prep| map::register(prep, &Registration { server, session, said: &said }))
             .expect("it starts again");
         let config = &cluster.world.leader.machine.map().pgs[&PgId { pool: PoolId(1), seed: 0 }];
         let member = config.in_sync.iter().find(|member| member.server == server).expect("a member");
@@ -537,7 +546,7 @@ fn a_store_that_was_put_back_from_a_copy_may_have_lost_something_whatever_it_say
     {
         let said = DataServerRegistration { starts, ..said_again(&cluster, server, incarnation) };
         cluster
-            .decide(|prep| prep.register(&Registration { server, session, said: &said }))
+            .decide(|prep| map::register(prep, &Registration { server, session, said: &said }))
             .expect("it starts again");
         let config = &cluster.world.leader.machine.map().pgs[&PgId { pool: PoolId(1), seed: 0 }];
         assert_eq!(config.in_sync_member(server).map(|member| member.uncertain), Some(is_uncertain));
@@ -550,19 +559,19 @@ fn a_group_without_members_is_salvaged_from_the_newest_complete_copy_or_begins_e
     let [copied, empty] = [0, 1].map(|seed| PgId { pool: PoolId(1), seed });
     [copied, empty].iter().for_each(|pg| place(&mut cluster, pg.seed, &[(1, false)]));
     leave(&mut cluster, DataServerId(1));
-    cluster.decide(|prep| prep.declare_lost(1, DataServerId(1))).expect("groups wait for it");
+    cluster.decide(|prep| map::declare_lost(prep, 1, DataServerId(1), false)).expect("groups wait for it");
     let said = |sequence, is_complete| DataServerReport {
         disk: Some(DiskRoom { file_system: 1, spare: 0, growth: 0 }),
         outside: vec![(copied, Holding { at: Position { version: 1, sequence }, is_complete })],
         ..DataServerReport::default()
     };
     let mut reports = BTreeMap::from([(DataServerId(2), said(9, false))]);
-    assert!(why(cluster.decide(|prep| prep.salvage(2, true, &reports))).contains("3 has not said yet"));
+    assert!(why(cluster.decide(|prep| map::salvage(prep, 2, true, &reports))).contains("3 has not said yet"));
     reports.insert(DataServerId(3), said(5, true));
-    let report = cluster.decide(|prep| prep.salvage(3, false, &reports));
+    let report = cluster.decide(|prep| map::salvage(prep, 3, false, &reports));
     assert_eq!(report, Ok(SalvageReport { from_copies: 1, emptied: 0, left: 1 }));
     assert_eq!(cluster.world.leader.machine.map().pgs[&copied].primary, Some(DataServerId(3)));
-    let report = cluster.decide(|prep| prep.salvage(4, true, &reports));
+    let report = cluster.decide(|prep| map::salvage(prep, 4, true, &reports));
     assert_eq!(report, Ok(SalvageReport { from_copies: 0, emptied: 1, left: 0 }));
     assert_ne!(cluster.world.leader.machine.map().pgs[&empty].primary, Some(DataServerId(1)));
 }
@@ -574,8 +583,9 @@ fn groups_go_on_without_what_is_declared_lost_and_keep_their_last_member() {
     place(&mut cluster, 1, &[(1, false), (3, true)]);
     place(&mut cluster, 2, &[(1, false)]);
     place(&mut cluster, 3, &[(2, false), (3, false)]);
-    let lost =
-        |cluster: &mut Cluster, nonce, id| cluster.decide(|prep| prep.declare_lost(nonce, DataServerId(id)));
+    let lost = |cluster: &mut Cluster, nonce, id| {
+        cluster.decide(|prep| map::declare_lost(prep, nonce, DataServerId(id), false))
+    };
     assert!(why(lost(&mut cluster, 1, 9)).contains("there is no data server 9"));
     assert!(why(lost(&mut cluster, 1, 1)).contains("is up"));
     for id in [1, 4] {
@@ -608,11 +618,11 @@ fn groups_go_on_without_what_is_declared_lost_and_keep_their_last_member() {
         positions: vec![],
     };
     let (server, session) = (DataServerId(1), SessionId(990));
-    let refused = cluster.decide(|prep| prep.register(&Registration { server, session, said: &said }));
+    let refused = cluster.decide(|prep| map::register(prep, &Registration { server, session, said: &said }));
     assert!(why(refused).contains("declared lost"));
     said.store = StoreUuid(77);
     cluster
-        .decide(|prep| prep.register(&Registration { server, session, said: &said }))
+        .decide(|prep| map::register(prep, &Registration { server, session, said: &said }))
         .expect("an empty store is a new server");
     let map = cluster.world.leader.machine.map();
     assert!(map.data_servers[&server].reweight > 0 && map.data_servers[&server].up);

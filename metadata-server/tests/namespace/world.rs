@@ -7,8 +7,9 @@ use metadata_server::state::layers::{View, Writes};
 use metadata_server::state::machine::Machine;
 use metadata_server::state::open::OpenTable;
 use metadata_server::state::prep::{NewSession, Prep, PrepError, load};
-use metadata_server::state::read::{ReadError, read};
 use metadata_server::state::record::{Inode, SessionKind};
+use metadata_server::tree::files::read::{ReadError, read};
+use metadata_server::tree::sessions;
 use protocol::meta::{ClientInfo, MetaError, MetaReply, Push, ReadOp, Space, WriteOp};
 use protocol::{FileView, InodeId, SessionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -188,14 +189,14 @@ impl World {
             expected = model.open_session();
             Ok(Said::Done)
         };
-        let (session, _) = self.propose(None, None, |prep| prep.open_session(new), follow);
+        let (session, _) = self.propose(None, None, |prep| sessions::open_session(prep, new), follow);
         assert_eq!(session, Ok(expected));
         expected
     }
 
     /// Ends a session.
     pub(crate) fn end_session(&mut self, session: SessionId, fenced: bool) {
-        let decide = |prep: &mut Prep<'_>| prep.end_session(session, fenced);
+        let decide = |prep: &mut Prep<'_>| sessions::end_session(prep, session, fenced);
         let (result, expected) =
             self.propose(None, None, decide, |model, with| model.end_session(session, with));
         assert_eq!(result.map(|()| Said::Done), expected);
@@ -342,10 +343,9 @@ impl World {
         }
         let mine = self.open.iter().filter(|((of, _), _)| *of == session);
         let open: Vec<(InodeId, u64)> = mine.map(|((_, handle), inode)| (*inode, *handle)).collect();
-        let prepared = self
-            .leader
-            .machine
-            .prepare(self.clock, |prep| Ok((prep.pins(session)?, prep.opened_by_replies(session)?)));
+        let prepared = self.leader.machine.prepare(self.clock, |prep| {
+            Ok((sessions::pins(prep, session, usize::MAX)?, sessions::opened_by_replies(prep, session)?))
+        });
         let (_, (pins, unseen)) = prepared.expect("memory reads");
         self.leader.machine.open.assert_all(session, &open, unseen.clone());
         let needless: Vec<InodeId> =
@@ -360,7 +360,7 @@ impl World {
     }
 
     fn release_pins(&mut self, session: SessionId, inodes: &[InodeId]) {
-        let decide = |prep: &mut Prep<'_>| prep.release_pins(session, inodes.iter().copied());
+        let decide = |prep: &mut Prep<'_>| sessions::release_pins(prep, session, inodes.iter().copied());
         let follow = |model: &mut Model, _: &Context| {
             inodes.iter().for_each(|id| model.unpin(session, *id));
             Ok(Said::Done)

@@ -102,8 +102,6 @@ impl Leader {
             tickets: TicketSecret([9; 32]),
         };
         let mut core = Core::new(config, BTreeMap::new()).expect("an empty state");
-        core.keep_journal();
-        core.record_terms();
         let (quorum, actions, kinds, served, trace) = Default::default();
         Self { core, quorum, ms: 1_000, actions, kinds, served, trace }
     }
@@ -136,10 +134,8 @@ impl Leader {
             };
             if let Action::Answer { token, response } = &action {
                 let kind = &self.kinds[*token as usize];
-                self.trace += &format!(
-                    " to {kind} #{:08x}",
-                    crc32c(&postcard::to_vec(response).expect("it encodes"))
-                );
+                self.trace +=
+                    &format!(" to {kind} #{:08x}", crc32c(&postcard::to_vec(response).expect("it encodes")));
                 if !matches!(response, Err(_) | Ok(Reply::Queued(_))) {
                     self.served.insert(kind.clone());
                 }

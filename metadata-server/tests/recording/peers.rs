@@ -138,10 +138,9 @@ impl Run {
         }
         self.next();
         self.random_call(0, "ChangeObjects CreateBucket", false);
-        let mut terms = TokenTerms::default();
-        (terms.roles, terms.uses, terms.ttl_s) = (vec![Role::Data, Role::Client], 3, 40);
-        let mut enabling = access::Enabling::default();
-        enabling.grows_pool = true;
+        let mut terms =
+            TokenTerms { roles: vec![Role::Data, Role::Client], uses: 3, ttl_s: 40, ..TokenTerms::default() };
+        let mut enabling = access::Enabling { grows_pool: true, ..access::Enabling::default() };
         self.access(0, access::Request::Enable(enabling));
         self.access(0, access::Request::CreateToken(Secret::default().hash(), terms));
         self.settle();
@@ -187,9 +186,8 @@ impl Run {
                 let mut request = JoinRequest::default();
                 (request.machine, request.keys[0]) = ("host1".into(), vec![anyone as u8 % 4]);
                 let certificates = if anyone < 8 { Vec::new() } else { self.dice.message("") };
-                self.leader.handle(|core, quorum, now| {
-                    core.handle_rejoin(number, request, certificates, quorum, now)
-                });
+                self.leader
+                    .handle(|core, quorum, now| core.handle_join(number, request, certificates, quorum, now));
             }
             16..70 => {
                 let (kind, peer) = self.dice.pick(&[("", 0), ("Fleet", 0), ("Fleet", anyone)]);
@@ -211,11 +209,10 @@ impl Run {
                 self.send(peer, call, false);
             }
             160..190 => {
-                let mut batch = Batch::default();
-                (batch.wanted, batch.reserve) = (self.dice.message(""), true);
+                let mut batch = Batch { wanted: self.dice.message(""), reserve: true, ..Batch::default() };
                 if let Some(inode) = self.peers[peer].write_behind.last().copied() {
                     let op = WriteOp::Setattr { inode, change: self.dice.message("") };
-                    batch.changes.push(Deferred::new(op, self.leader.now().wall, None));
+                    batch.changes.push(Deferred { op, time: self.leader.now().wall, created: None });
                 }
                 self.call(peer, Request::Batch { sequence: number, low_water: 0, batch });
             }
@@ -300,7 +297,7 @@ impl Run {
             scope.root_squash = self.seed % 2 == 1;
             scope.subtree = (!scope.root_squash).then(|| "/a".into());
         }
-        self.leader.core.handle_connected_within(client, Arc::new(identity), &scope, address);
+        self.leader.core.handle_connected(client, Arc::new(identity), &scope, address);
         self.leader.core.handle_announced(client, version(if peer == OLD { 23 } else { 25 }));
         self.peers[peer].connection = Some(client);
         let (nonce, timeout_ms) = (peer as u128, 4_000);
@@ -384,7 +381,10 @@ impl Run {
 
     fn answer_data_calls(&mut self, calls: &DataCalls) {
         let result = match self.dice.below(8) {
-            0 => Err(TrimFailed { silent: calls.calls.first().map(|call| call.0), why: "silent".into() }),
+            0 => Err(TrimFailed::Silent(
+                calls.calls.first().map_or(DataServerId(0), |call| call.0),
+                "silent".into(),
+            )),
             _ => Ok(vec![DataReply::Measured { length: 7 }; calls.calls.len()]),
         };
         self.leader.handle(|core, quorum, now| core.handle_trimmed(calls.number, result, quorum, now));

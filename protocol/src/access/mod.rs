@@ -31,7 +31,6 @@ pub const LIFETIME_SECONDS: std::ops::RangeInclusive<u64> = 10..=3650 * 86_400;
 
 /// A request. All may be repeated. They are for administrators unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// Stores the authority in the cluster, which switches joining on → [`Reply::Done`]
     Enable(Enabling),
@@ -79,7 +78,6 @@ impl Request {
 
 /// The result of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// It is committed.
     Done,
@@ -103,7 +101,6 @@ pub enum Reply {
 
 /// The certificates that servers refuse.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Revocations {
     /// The revision of the last change; 0 if there was none.
     pub version: u64,
@@ -137,7 +134,6 @@ pub fn revoking_names(name: &str) -> impl Iterator<Item = String> {
 
 /// The authority's certificate and private key.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AuthorityPem {
     /// As in `ca.pem`.
     pub certificate: String,
@@ -166,7 +162,6 @@ impl fmt::Debug for AuthorityPem {
 
 /// The arguments of [`Request::Enable`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Enabling {
     /// It must be the one that issued the servers' certificates.
     pub authority: AuthorityPem,
@@ -180,7 +175,6 @@ pub struct Enabling {
 
 /// What a token allows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TokenTerms {
     /// Any of metadata, data and client.
     pub roles: Vec<Role>,
@@ -226,7 +220,6 @@ impl TokenTerms {
 
 /// A token as it is listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TokenInfo {
     /// See [`TokenHash::id`].
     pub id: String,
@@ -240,7 +233,6 @@ pub struct TokenInfo {
 
 /// The cluster's record of a certificate and its renewals.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Holder {
     /// The name in the certificate.
     pub name: String,
@@ -281,7 +273,6 @@ pub fn check_machine_name(name: &str) -> Result<(), String> {
 
 /// What a joining machine sends once it has verified the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JoinRequest {
     /// From the token.
     pub secret: Secret,
@@ -312,7 +303,6 @@ impl JoinRequest {
 
 /// What a machine gets for its token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Joined {
     /// Its certificates as PEM.
     pub certificates: Vec<(Holder, String)>,
@@ -320,19 +310,11 @@ pub struct Joined {
     pub servers: MetadataServers,
 }
 
-impl Joined {
-    /// An answer with these fields.
-    pub fn new(certificates: Vec<(Holder, String)>, servers: MetadataServers) -> Self {
-        Self { certificates, servers }
-    }
-}
-
 /// The answer to a [`JoinRequest`].
 pub type JoinResponse = Result<Joined, MetaError>;
 
 /// What one server has refused since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AccessRefusals {
     /// Joins with a token that had expired or was deleted.
     pub expired_tokens: u64,

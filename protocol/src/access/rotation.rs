@@ -12,7 +12,6 @@ pub const WITHOUT_MAX: usize = 1024;
 
 /// A request to the leader. All may be repeated. They are for administrators unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// For anyone → [`Reply::Trust`]
     Trust,
@@ -40,7 +39,6 @@ pub enum Request {
 
 /// The result of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// It is committed.
     Done,
@@ -54,7 +52,6 @@ pub enum Reply {
 
 /// A holder that has not reached a goal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Laggard {
     /// Its machine or host; empty if that is not known.
     pub host: String,
@@ -91,7 +88,6 @@ pub fn is_outdated_message(message: &str) -> bool {
 
 /// Why a holder is behind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Cause {
     /// It runs this release, which never reloads `ca.pem`.
     OldRelease(String),

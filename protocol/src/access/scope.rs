@@ -14,8 +14,7 @@ pub const NOBODY: u32 = 65_534;
 pub const SUBTREE_BYTES_MAX: usize = 1024;
 
 /// What a client's certificate is confined to. The default has no limit.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// The normalized path of the only directory that the client may use. Never `/`.
     pub subtree: Option<String>,
@@ -25,18 +24,6 @@ pub struct Scope {
     /// certificate carries this right: the encoding of join tokens has no place for it.
     #[serde(skip)]
     pub manages: bool,
-}
-
-/// It leaves out a right that the scope lacks, so a scope of a message reads as it did in every release.
-impl std::fmt::Debug for Scope {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut fields = formatter.debug_struct("Scope");
-        fields.field("subtree", &self.subtree).field("root_squash", &self.root_squash);
-        if self.manages {
-            fields.field("manages", &true);
-        }
-        fields.finish()
-    }
 }
 
 impl Scope {

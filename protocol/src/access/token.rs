@@ -40,7 +40,6 @@ impl TokenHash {
 
 /// All that a machine needs to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Token {
     /// Of the authority's certificate. The secret is sent only to a metadata server of this authority.
     pub authority: Fingerprint,

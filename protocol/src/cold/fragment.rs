@@ -20,7 +20,6 @@ pub type Damage = Vec<Range<u32>>;
 
 /// How full a holder may be that takes a fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Allowance {
     /// Up to the full ratio.
     Ordinary,
@@ -34,7 +33,6 @@ pub enum Allowance {
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the fields' names say it")]
 pub enum Request {
     /// Stores the payload, if the holder has this store → [`Reply::Done`], once it is durable
@@ -58,7 +56,6 @@ pub enum Request {
 
 /// A successful answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// It is done.
     Done,
@@ -78,7 +75,6 @@ pub enum Reply {
 
 /// Why a request was not served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
 pub enum Refusal {
     /// The holder has no valid bytes there.
     #[error("the fragment is missing or damaged")]

@@ -29,7 +29,6 @@ pub const STRIPE_BYTES_MIN: u32 = 256 << 10;
 
 /// A request to the metadata leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// Creates or changes a pool together with its policy; for administrators → [`Reply::Changed`]
     Change {
@@ -48,7 +47,6 @@ pub enum Request {
 
 /// A successful answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     /// The pool is changed.
     Changed {

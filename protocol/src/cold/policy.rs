@@ -8,7 +8,6 @@ use std::str::FromStr;
 
 /// `k` fragments of data and `m` of parity, any `k` of which give the data. With a `k` of 1 all are equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Code {
     /// Data fragments.
     pub k: u8,
@@ -67,7 +66,6 @@ impl FromStr for Code {
 
 /// What becomes of a pool's cold chunks. A pool without a policy keeps and repairs the stripes that it has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Policy {
     /// The erasure code.
     pub erasure: Option<Code>,
@@ -101,7 +99,6 @@ impl Policy {
 
 /// A change of one field of a [`Policy`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "see the fields")]
 pub enum Setting {
     Erasure(Option<Code>),

@@ -13,7 +13,6 @@ use std::ops::Range;
 
 /// Where a run of uncompressed units is. It travels as the payload of a reply whose [`Placement`] has no parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Referral {
     /// The ranges to fetch: a holder, its fragment, and the bytes of that.
     pub sources: Vec<(DataServerId, FragmentId, Range<u32>)>,

@@ -11,7 +11,6 @@ pub type Counts<K> = BTreeMap<K, u64>;
 
 /// Sums over stripes. Bytes are those of the files, unless they are called raw.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Tally {
     /// The bytes in stripes.
     pub coded: u64,
@@ -72,7 +71,6 @@ impl Tally {
 
 /// The groups of one pool that a data server leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PoolReport {
     /// The groups in the tally, each with whether it was counted under the report's epoch.
     pub groups: Vec<(Extent, bool)>,
@@ -86,7 +84,6 @@ pub struct PoolReport {
 
 /// A data server's stripes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Report {
     /// Its map and its orders are at least so new.
     pub epoch: MapEpoch,
@@ -96,7 +93,6 @@ pub struct Report {
 
 /// The highest ratio that a data server has reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Fullness {
     /// None.
     #[default]
@@ -130,7 +126,6 @@ impl PartialOrd for Fullness {
 
 /// What a data server needs beside the map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Orders {
     /// The leader's map. A change of a policy raises its epoch.
     pub epoch: MapEpoch,
@@ -144,7 +139,6 @@ pub struct Orders {
 
 /// The cold data of one pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PoolState {
     /// The pool's name.
     pub name: String,
@@ -171,7 +165,6 @@ impl PoolState {
 
 /// The cold data of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Status {
     /// The pools that have a policy or stripes.
     pub pools: BTreeMap<PoolId, PoolState>,

@@ -21,7 +21,6 @@ pub const PARTIES_MAX: u32 = 4096;
 
 /// A namespace. Locks, read-write locks and elections share one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum Kind {
     Lock,
@@ -53,7 +52,6 @@ pub struct Instance {
 
 /// What a claim is for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Target {
     /// The oldest record of a queue.
     Record(EntryName),
@@ -68,7 +66,6 @@ pub enum Target {
 
 /// A change. Replies are [`MetaReply`](crate::meta::MetaReply)s: `Done` unless something else is said.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Op {
     /// As [`WriteOp::Lock`](crate::meta::WriteOp::Lock) of a named lock, but it may be shared and records its user.
     #[allow(missing_docs, reason = "as there")]
@@ -114,7 +111,6 @@ pub enum Op {
 
 /// A linearizable read. Each is answered by the [`Reading`] of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Read {
     /// One of the session's claims.
     Claim(u64),
@@ -143,7 +139,6 @@ pub enum Read {
 
 /// The result of a [`Read`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "see the read of the same name")]
 pub enum Reading {
     Claim(ClaimState),
@@ -158,7 +153,6 @@ pub enum Reading {
 
 /// What has become of a claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ClaimState {
     /// It is not granted yet.
     Waiting,
@@ -193,7 +187,6 @@ pub struct Contender {
 
 /// What a [`Notice::Coordination`](crate::call::Notice::Coordination) says has changed. It may overtake any reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Topic {
     /// The claim with this number was granted or revoked.
     Claim(u64),

@@ -74,7 +74,6 @@ pub struct Cursor {
 
 /// A part of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Page {
     /// Oldest first.
     pub events: Vec<Event>,

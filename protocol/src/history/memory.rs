@@ -28,12 +28,6 @@ impl Memory {
         }
     }
 
-    /// The same for the cluster of the certificate in `dir`, if there is one.
-    pub fn beside_certificate(dir: &Path) -> Self {
-        let found = PeerIdentity::of_directory(dir).ok().flatten();
-        found.map(|identity| Self::open(dir, identity.cluster)).unwrap_or_default()
-    }
-
     /// The newest mark.
     pub fn get(&self) -> Mark {
         *self.newest.lock().expect("nothing panics while the lock is held")

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 /// One committed state of the metadata. Newer ones compare greater, and the default precedes all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Mark {
     /// The first revision of its generation, which identifies that; 0 before any restore.
     pub restored_at: u64,
@@ -32,7 +31,6 @@ impl Mark {
 
 /// A leader's answer to a mark.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Standing {
     /// The leader's own mark.
     pub mark: Mark,

@@ -13,7 +13,6 @@ pub const ROSTER_MAX: usize = 256;
 
 /// What a data server tells the leader about its store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Testimony {
     /// The mark of this start is durably so far.
     Advanced(u64),

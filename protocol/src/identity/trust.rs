@@ -23,7 +23,6 @@ const NAME: &str = "ca";
 
 /// The numbers of the authorities that one process uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TrustState {
     /// The oldest that it trusts.
     pub oldest: u32,

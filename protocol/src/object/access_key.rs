@@ -33,7 +33,6 @@ impl std::fmt::Debug for AccessKey {
 
 /// What an imported or append-only key has beside its [`AccessKey`]. Since [`GATEWAYS`](crate::version::GATEWAYS).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct KeyTerms {
     /// A random number, which tells the key from a deleted one with the same id.
     pub generation: u64,
@@ -94,7 +93,6 @@ impl AccessKey {
 
 /// Each may be repeated, and is answered by [`Reply::AccessKeys`](crate::call::Reply::AccessKeys).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum KeyRequest {
     /// Adds a key.
     Add(AccessKey),

@@ -7,7 +7,6 @@ pub const DAY_SECONDS: u32 = 24 * 3600;
 
 /// One lifecycle rule. It names the objects that meet all of its conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Rule {
     /// Unique in its bucket.
     pub id: String,
@@ -31,7 +30,6 @@ pub struct Rule {
 
 /// The XML element that holds a rule's conditions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "each is named after its element")]
 pub enum Form {
     #[default]
@@ -42,7 +40,6 @@ pub enum Form {
 
 /// When an object is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Expiration {
     /// At the first midnight at which it is older than this.
     Days(u32),
@@ -54,7 +51,6 @@ pub enum Expiration {
 
 /// What rules ask of an object.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Subject<'a> {
     key: &'a str,
     size: u64,

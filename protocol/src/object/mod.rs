@@ -101,7 +101,6 @@ pub struct Object {
 
 /// What must hold of a key for a change to be made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Condition {
     /// Nothing.
     #[default]
@@ -128,7 +127,6 @@ impl Condition {
 
 /// The bytes of a new object or part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Contents {
     /// These. `EFBIG` if they exceed the pool's inline limit.
     Inline(Bytes),
@@ -153,7 +151,6 @@ pub struct Put {
 
 /// A change, which is executed exactly once. Uploads are named by their id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Op {
     /// Makes the bucket's directory.
     CreateBucket,
@@ -254,7 +251,6 @@ impl Op {
 
 /// What a change did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Outcome {
     /// All of it.
     Done,
@@ -270,7 +266,6 @@ pub enum Outcome {
 
 /// Why a call was refused. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Refusal {
     /// The context's access key was deleted.
     NoSuchAccessKey,
@@ -310,7 +305,6 @@ pub enum Refusal {
 
 /// A linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Read {
     /// The buckets from this name on → [`Reading::Buckets`]
     Buckets(Vec<u8>),
@@ -361,7 +355,6 @@ impl Read {
 
 /// The reads that anonymous callers can make.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum PublicRead {
     /// [`Read::Bucket`], for those who may ask for its region.
     Location,
@@ -379,7 +372,6 @@ pub enum PublicRead {
 
 /// The reads of a gateway's background work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum CommittedRead {
     /// The directory at this path from the root of the file system → [`Reading::Target`]
     Directory(Vec<u8>),
@@ -435,7 +427,6 @@ pub struct Page<T> {
 
 /// What was read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reading {
     /// It is so.
     Done,

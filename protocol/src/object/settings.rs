@@ -10,7 +10,6 @@ pub const SETTINGS_BYTES_MAX: usize = 64 << 10;
 
 /// All settings of a bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Settings {
     /// The first rule that matches a request applies.
     pub cors: Vec<CorsRule>,
@@ -24,7 +23,6 @@ pub struct Settings {
 
 /// A new value for one field of [`Settings`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "each is named after its field")]
 pub enum Setting {
     Cors(Vec<CorsRule>),
@@ -54,7 +52,6 @@ impl Settings {
 
 /// Requests that pages of other origins may make.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CorsRule {
     /// For people.
     pub id: Option<String>,
@@ -72,7 +69,6 @@ pub struct CorsRule {
 
 /// What anonymous callers may read. A pattern is a text, or a prefix and a `*`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Policy {
     /// The JSON that the other fields were taken from.
     pub document: String,

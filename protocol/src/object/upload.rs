@@ -83,7 +83,6 @@ pub struct Part {
 
 /// How an attempt at a part ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Attempt {
     /// It was written into the data file and synced.
     InPlace(Part),

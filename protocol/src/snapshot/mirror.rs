@@ -12,7 +12,6 @@ pub const LATE_AFTER_DEFAULT_S: u64 = 2 * 86_400;
 
 /// A mirror as lists show it. Times are seconds since 1970.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Mirror {
     /// `HOST:PATH`.
     pub place: Vec<u8>,
@@ -28,7 +27,6 @@ pub struct Mirror {
 
 /// A change of one mirror's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named as in each description")]
 pub enum MirrorChange {
     /// A run for a directory begins, perhaps with a new [`Mirror::late_after`].

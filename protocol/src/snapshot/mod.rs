@@ -108,7 +108,6 @@ impl Snapshot {
 
 /// A reason to keep a snapshot. While it has one, retention spares it and deleting it takes force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Holder {
     /// The calling session reads it. The hold ends with that session.
     Session,
@@ -120,7 +119,6 @@ pub enum Holder {
 
 /// What is asked about snapshots. Every request may be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named as in each description")]
 pub enum Request {
     /// Takes a step towards a snapshot. The caller repeats it, with the same nonce, while the answer is [`Reply::Waiting`] →
@@ -193,7 +191,6 @@ impl Request {
 
 /// A part of a list. It may be empty although more follows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Page<T, C> {
     /// The items.
     pub items: Vec<T>,
@@ -210,7 +207,6 @@ impl<T, C> Page<T, C> {
 
 /// An inode in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Described {
     /// Its attributes.
     pub attr: Attr,
@@ -222,16 +218,8 @@ pub struct Described {
     pub has_xattrs: bool,
 }
 
-impl Described {
-    /// A description with these fields.
-    pub fn new(attr: Attr, modified: u64, link: Option<(InodeId, EntryName)>, has_xattrs: bool) -> Self {
-        Self { attr, modified, link, has_xattrs }
-    }
-}
-
 /// What deleting some snapshots would free of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Freed {
     /// The file itself would go.
     pub is_gone: bool,
@@ -244,7 +232,6 @@ pub struct Freed {
 
 /// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "each request names its answer")]
 pub enum Reply {
     Done,

@@ -13,7 +13,6 @@ const FORMAT: u8 = 1;
 
 /// One kind of state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named as in each description")]
 pub enum Property {
     /// The flags of `chattr`.

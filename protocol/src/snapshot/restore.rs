@@ -21,7 +21,6 @@ pub const LIVE: u64 = u64::MAX;
 
 /// What is restored, and how.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Job {
     /// The snapshot.
     pub snapshot: u64,
@@ -41,7 +40,6 @@ pub struct Job {
 
 /// The walks over the tree, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Pass {
     /// Finds the differences and the obstacles, and changes nothing.
     Check,
@@ -55,7 +53,6 @@ pub enum Pass {
 
 /// A position in a directory. The default stands for the job's place, as the only entry of its parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Cursor {
     /// The inode in the snapshot, unless the directory is to be removed.
     pub source: Option<InodeId>,
@@ -74,7 +71,6 @@ impl Cursor {
 
 /// One step of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named as in each description")]
 pub enum Op {
     /// Has mounts commit what they defer at the place → [`Outcome::Started`]
@@ -93,7 +89,6 @@ pub enum Op {
 
 /// The answer to an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "each step names its answer")]
 pub enum Outcome {
     Done,
@@ -111,7 +106,6 @@ pub enum Outcome {
 
 /// The result for a part of one directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Visited {
     /// Each with the name of its entry; `None` is the cursor's own path.
     pub findings: Vec<(Option<EntryName>, Finding)>,
@@ -125,7 +119,6 @@ pub struct Visited {
 
 /// What the leader says about one entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named as in each description")]
 pub enum Finding {
     /// A directory that the pass has to visit.
@@ -148,7 +141,6 @@ pub enum Finding {
 
 /// How an entry changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Change {
     /// The name comes back.
     Added,
@@ -164,7 +156,6 @@ pub enum Change {
 
 /// A file whose chunks have to be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Fill {
     /// The file in the snapshot.
     pub source: InodeId,
@@ -191,7 +182,6 @@ impl Fill {
 
 /// Why an entry cannot be restored. Sessions are described for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "each has its message")]
 pub enum Obstacle {
     #[error("it is immutable or append-only; 'chattr -i -a' lifts that")]

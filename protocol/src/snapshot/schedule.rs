@@ -138,7 +138,6 @@ impl std::fmt::Display for Retention {
 
 /// A directory's schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Schedule {
     /// The directory.
     pub directory: InodeId,

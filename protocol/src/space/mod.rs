@@ -28,7 +28,6 @@ pub type Growth = BTreeMap<DataServerId, i64>;
 
 /// What a pool stores now.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Usage {
     /// The bytes of replicas on each disk.
     pub replicas: Counts<DataServerId>,

@@ -30,7 +30,6 @@ enum Either<L, N> {
 
 /// Why an address cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum AddressError {
     /// The text is not an address.
     #[error("'{}' is not a valid address: {why}", escape(text))]

@@ -51,7 +51,6 @@ type Greeting = Result<String, String>;
 
 /// A request of a machine that is not authenticated yet.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct JoinCall {
     /// The request.
     pub request: JoinRequest,
@@ -66,7 +65,6 @@ pub struct JoinCall {
 
 /// Why a server gave no [`JoinResponse`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum JoinError {
     /// Another attempt may succeed.
     #[error("{0}")]

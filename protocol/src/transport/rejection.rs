@@ -14,7 +14,6 @@ const SERVERS_MAX: usize = 64;
 
 /// Why a connection was refused in a way that waiting does not cure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Rejection {
     /// One side's certificate has expired, or is of another cluster or role.
     Certificate,

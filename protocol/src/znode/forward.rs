@@ -33,7 +33,6 @@ pub struct Tag {
 
 /// One request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// Opens a session for the connection → [`Answer::Session`]
     Open {
@@ -71,7 +70,6 @@ pub enum Request {
 
 /// The ZooKeeper clients of one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Figures {
     /// Open connections.
     pub connections: u64,
@@ -85,7 +83,6 @@ pub struct Figures {
 
 /// The result of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Answer {
     /// The connection speaks for this session.
     Session(SessionId),
@@ -110,7 +107,6 @@ pub struct Receipt {
 
 /// One frame on a channel of kind [`FORWARD`](crate::channel_kind::FORWARD).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Batch {
     /// The Zab epoch of the leader that it is meant for.
     pub epoch: u64,

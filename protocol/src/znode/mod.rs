@@ -311,7 +311,6 @@ impl Event {
 
 /// A part of the event log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct EventPage {
     /// Events with the revisions of their transactions, oldest first.
     pub events: Vec<(u64, Event)>,

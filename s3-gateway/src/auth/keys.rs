@@ -91,11 +91,8 @@ impl Keys {
 
     async fn fetch(&self, id: &str) -> Result<Arc<Key>> {
         let _turn = self.lookups.acquire().await;
-        let found = if id.len() <= ID_BYTES_MAX {
-            self.objects.access_key_with_terms(id.to_owned()).await?
-        } else {
-            None
-        };
+        let found =
+            if id.len() <= ID_BYTES_MAX { self.objects.access_key(id.to_owned()).await? } else { None };
         let mut known = self.known();
         known.remove(id);
         let (key, terms) = found.ok_or(Refusal::NoSuchAccessKey)?;

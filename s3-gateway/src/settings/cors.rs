@@ -27,13 +27,14 @@ pub(crate) fn parse(rules: Vec<CORSRule>) -> S3Result<Vec<CorsRule>> {
 fn parse_rule(given: CORSRule) -> S3Result<CorsRule> {
     super::check_id(given.id.as_deref())?;
     let trimmed = |list: Vec<String>| list.iter().map(|text| text.trim().to_owned()).collect();
-    let mut rule = CorsRule::default();
-    (rule.id, rule.origins, rule.methods) =
-        (given.id, trimmed(given.allowed_origins), trimmed(given.allowed_methods));
-    (rule.headers, rule.exposed) = (
-        trimmed(given.allowed_headers.unwrap_or_default()),
-        trimmed(given.expose_headers.unwrap_or_default()),
-    );
+    let mut rule = CorsRule {
+        id: given.id,
+        origins: trimmed(given.allowed_origins),
+        methods: trimmed(given.allowed_methods),
+        headers: trimmed(given.allowed_headers.unwrap_or_default()),
+        exposed: trimmed(given.expose_headers.unwrap_or_default()),
+        ..CorsRule::default()
+    };
     let max_age = given.max_age_seconds.map(u32::try_from).transpose();
     rule.max_age = max_age.map_err(|_| s3_error!(MalformedXML, "MaxAgeSeconds cannot be negative."))?;
     let is_pattern = |text: &String| {
@@ -70,11 +71,14 @@ fn matching<'a>(patterns: &'a [String], text: &str) -> Option<&'a String> {
 }
 
 fn default_rule(origins: &[String]) -> CorsRule {
-    let mut rule = CorsRule::default();
-    (rule.origins, rule.methods, rule.headers) =
-        (origins.to_vec(), METHODS.map(String::from).into(), vec!["*".into()]);
-    (rule.exposed, rule.max_age) = (DEFAULT_EXPOSED.map(String::from).into(), Some(DEFAULT_MAX_AGE));
-    rule
+    CorsRule {
+        origins: origins.to_vec(),
+        methods: METHODS.map(String::from).into(),
+        headers: vec!["*".into()],
+        exposed: DEFAULT_EXPOSED.map(String::from).into(),
+        max_age: Some(DEFAULT_MAX_AGE),
+        ..CorsRule::default()
+    }
 }
 
 /// The headers that let the request's page read the response; none if no rule allows that.

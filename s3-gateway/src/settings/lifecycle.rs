@@ -103,8 +103,12 @@ fn parse_conditions(prefix: Option<String>, filter: Option<LifecycleRuleFilter>)
             .transpose()
             .map_err(|_| s3_error!(InvalidArgument, "A size cannot be negative."))
     };
-    let mut rule = Rule::default();
-    (rule.form, rule.prefix, rule.tags) = (form, all.prefix, labels::pairs(all.tags.unwrap_or_default()));
+    let mut rule = Rule {
+        form,
+        prefix: all.prefix,
+        tags: labels::pairs(all.tags.unwrap_or_default()),
+        ..Rule::default()
+    };
     labels::check_tags(rule.tags.clone())?;
     (rule.larger_than, rule.smaller_than) =
         (size(all.object_size_greater_than)?, size(all.object_size_less_than)?);

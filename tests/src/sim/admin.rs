@@ -172,7 +172,12 @@ impl World {
         let admin = Arc::new(PeerIdentity { role: CertificateRole::Admin, ..identity(0) });
         self.step(leader, |running, moment| {
             let (core, mut quorum) = running.split(moment.tick);
-            core.handle_connected(connection, admin, SocketAddr::from(([127, 0, 0, 1], 41_000)));
+            core.handle_connected(
+                connection,
+                admin,
+                &Default::default(),
+                SocketAddr::from(([127, 0, 0, 1], 41_000)),
+            );
             core.handle_request(connection, (connection, 0), request, &mut quorum, moment.now);
             core.handle_disconnected(connection);
         })

@@ -28,7 +28,9 @@ impl Console {
         let connection = ADMINISTRATORS + world.administrators;
         let admin = Arc::new(PeerIdentity { role: Role::Admin, ..identity(0) });
         let address = SocketAddr::from(([127, 0, 0, 1], 41_000));
-        world.step(leader, |running, _| running.core.handle_connected(connection, admin, address))?;
+        world.step(leader, |running, _| {
+            running.core.handle_connected(connection, admin, &Default::default(), address)
+        })?;
         Ok(Self { leader, connection })
     }
 

@@ -5,8 +5,8 @@ use metadata_server::fsck::Part;
 use metadata_server::fsck::totals::TotalsChecker;
 use metadata_server::state::key::{self, Key};
 use metadata_server::state::layers::View;
-use metadata_server::state::read::read;
 use metadata_server::state::record::Inode;
+use metadata_server::tree::files::read::read;
 use protocol::meta::{MetaReply, ReadOp, Space};
 use protocol::{EntryName, InodeId, Layout, SessionId};
 use zab::{PeerId, Role};
@@ -245,11 +245,18 @@ impl World {
         for (_, value) in rows(key::INODE)? {
             has_nameless |= postcard::from_bytes::<Inode>(&value).map_err(|e| e.to_string())?.attr.nlink == 0;
         }
-        let mut totals = TotalsChecker::default();
+        let (mut totals, mut checker) =
+            (TotalsChecker::default(), metadata_server::fsck::Checker::new(Part::ALL));
         for (row, value) in state.scan(&[0], &[u8::MAX], usize::MAX).map_err(|error| error.to_string())? {
             totals.row(Part::ALL, &row, &value);
+            checker.row(&row, &value, value.len());
         }
-        totals.end_part();
+        for (directory, share) in totals.take_shares() {
+            totals.add_share(directory, &share);
+        }
+        totals.end_shares();
+        let mut parents = checker.finish().directories;
+        parents.sort_unstable();
         let with_sessions = self.actors.values().filter(|actor| !matches!(actor, Actor::Reader(_))).count();
         let rules = [
             (rows(key::LOCK)?.is_empty(), "a lock is left"),
@@ -264,7 +271,7 @@ impl World {
             (rows(key::ALLOWANCE_BELOW)?.is_empty(), "a quota lists an allowance that has ended"),
             (rows(key::STAGING)?.is_empty(), "the right to stage files is left"),
             (rows(key::OWNED)?.is_empty(), "a session owns something"),
-            (totals.finish() == Some(Vec::new()), "the totals of a directory are wrong"),
+            (totals.finish(&parents) == Some(Vec::new()), "the totals of a directory are wrong"),
             (!has_nameless, "an inode without a name is there that nobody has open"),
         ];
         Ok(rules.iter().find(|(holds, _)| !holds).map(|(_, what)| (*what).to_owned()))

@@ -242,7 +242,6 @@ pub(crate) struct Server {
     /// Until when its disk is slow, and what a sync then takes.
     pub(crate) slow: (u64, u64),
     turn_rows: u64,
-    records_terms: bool,
     /// Every membership that may count after the next start, as the process that ended last left it.
     pub(crate) left: Vec<Membership>,
     /// Its machine was given away after it was removed: it never starts again.
@@ -295,7 +294,6 @@ impl Server {
             archive_bytes: shape.archive_bytes,
             read_wait: shape.turn_rows * shape.read_budgets,
             turn_rows: shape.turn_rows,
-            records_terms: shape.has_accidents,
             left: Vec::new(),
             is_gone: false,
             is_damaged: false,
@@ -365,10 +363,6 @@ impl Server {
         let mut core =
             Core::new(self.core.clone(), cache.over(image)).map_err(|e| BootError::Broken(e.to_string()))?;
         core.set_turn_rows(self.turn_rows);
-        core.keep_journal();
-        if self.records_terms {
-            core.record_terms();
-        }
         // All parts of a transaction are in flight at once.
         core.set_entry_bytes(self.zab.txn_bytes_max / self.zab.inflight_entries_max);
         let recovered = Recovered { record, log: entries, applied };

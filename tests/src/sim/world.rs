@@ -594,7 +594,7 @@ impl World {
             let (core, mut quorum) = running.split(moment.tick);
             if known.is_none() {
                 let address = SocketAddr::from(([127, 0, 0, 1], 40_000));
-                core.handle_connected(connection, Arc::new(identity), address);
+                core.handle_connected(connection, Arc::new(identity), &Default::default(), address);
             }
             match request {
                 Asked::Plain(request) => {
@@ -631,7 +631,7 @@ impl World {
         }
         let why = "it was tried".to_owned();
         let result = match swept {
-            Swept::Failed => Err(TrimFailed { silent: None, why }),
+            Swept::Failed => Err(TrimFailed::Unexpected(why)),
             Swept::Answered(replies) => Ok(replies),
         };
         self.step(server, |running, moment| {

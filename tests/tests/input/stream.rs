@@ -22,8 +22,8 @@ fn sample(base: Option<u64>) -> Vec<u8> {
     let (path, text) = (TreePath(vec![name.clone(), name.clone()]), Bytes::from_static(b"text"));
     let attributes: Attributes =
         postcard::from_bytes(&[1, 2, 0xa4, 3, 2, 0, 4, 0, 1, 1, b'k', 1, b'v']).expect("the sample is valid");
-    let mut writer =
-        Writer::begin(Vec::new(), Transfer::new(base.map(label), label(4))).expect("the sample is valid");
+    let mut writer = Writer::begin(Vec::new(), Transfer { from: base.map(label), to: label(4) })
+        .expect("the sample is valid");
     for step in [
         Step::Item(Position::new(Phase::Add, 9), path.clone()),
         Step::Expect { size: 300, mtime: time, links: 1 },

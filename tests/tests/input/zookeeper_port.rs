@@ -34,9 +34,7 @@ impl Host for Tree {
     }
 
     fn status(&self) -> ServerStatus {
-        let mut status = ServerStatus::default();
-        status.mode = Some(Mode::Leader);
-        status
+        ServerStatus { mode: Some(Mode::Leader), ..ServerStatus::default() }
     }
 }
 
@@ -93,8 +91,7 @@ pub(crate) fn target() -> Target {
 
 /// Returns whether anything was answered.
 fn converse(bytes: &[u8]) -> bool {
-    let mut config = Config::default();
-    config.sasl_users = "bob:secret".parse().expect("it is valid");
+    let mut config = Config { sasl_users: "bob:secret".parse().expect("it is valid"), ..Config::default() };
     let mut server = Server::new(config, [0; 32]);
     server.handle_leader(Some(1), &Tree, 0);
     let id = server.handle_connected(([127, 0, 0, 1], 1).into(), 0).expect("it is the first");

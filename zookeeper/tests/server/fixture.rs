@@ -54,9 +54,7 @@ impl Host for Tree {
     }
 
     fn status(&self) -> ServerStatus {
-        let mut status = ServerStatus::default();
-        (status.id, status.mode, status.inodes) = (2, Some(Mode::Follower), self.nodes.len() as u64);
-        status
+        ServerStatus { id: 2, mode: Some(Mode::Follower), inodes: self.nodes.len() as u64 }
     }
 }
 

@@ -36,10 +36,7 @@ pub(crate) struct Pointer {
 
 impl Pointer {
     pub(crate) fn new(facts: &Facts, id: u32, address: HostPort) -> Plan<Self> {
-        Ok(Self {
-            server: ServerEntry::new(id, address),
-            restarts: facts.machine()?.restarts.wrapping_add(1),
-        })
+        Ok(Self { server: ServerEntry { id, address }, restarts: facts.machine()?.restarts.wrapping_add(1) })
     }
 
     pub(crate) fn apply(&self, facts: &Facts) -> Plan {
@@ -140,7 +137,7 @@ pub(crate) fn follow_name(facts: &Facts) -> Plan {
         return Ok(());
     };
     if let Some(own) = &machine.metadata {
-        let entry = ServerEntry::new(own.id, machine.public_address(own.listen));
+        let entry = ServerEntry { id: own.id, address: machine.public_address(own.listen) };
         facts.update_listing(|entries| list_first(entries, entry))?;
     }
     facts.warn(format_args!(

@@ -276,9 +276,12 @@ impl Restore {
                 &tls,
             )?;
         }
-        let mut succession = Succession::default();
-        (succession.seen, succession.authority, succession.keys) =
-            (self.seen, substitute, self.flags.keys.clone());
+        let mut succession = Succession {
+            seen: self.seen,
+            authority: substitute,
+            keys: self.flags.keys.clone(),
+            ..Succession::default()
+        };
         // The next backup must not be in clear because this one is older than the setting.
         succession.backup_recipient =
             Some(facts.settings()?.of(BACKUP_RECIPIENT).to_owned()).filter(|keys| keys != "off");
@@ -301,7 +304,7 @@ impl Restore {
             machine.superseded.truncate(SUPERSEDED_MAX);
             (machine.metadata, machine.following) = (Some(server.clone()), None);
         })?;
-        let entry = ServerEntry::new(server.id, server.listen.into());
+        let entry = ServerEntry { id: server.id, address: server.listen.into() };
         facts.update_listing(|entries| *entries = vec![entry])?;
         facts.update_machine(|machine| machine.restarts = self.restarts)?;
         self.enter_serving()

@@ -121,7 +121,7 @@ pub(super) fn set_up(facts: &Facts, restore: &Restore) -> Plan {
                 .clone(),
         ));
     }
-    let servers = vec![ServerEntry::new(id, SocketAddr::new(ip, site.port(Role::Metadata)).into())];
+    let servers = vec![ServerEntry { id, address: SocketAddr::new(ip, site.port(Role::Metadata)).into() }];
     let superseded = if restore.flags.lost.is_empty() { Vec::new() } else { guesses(&backup, site, ip) };
     site.install(facts, Parts { name: &restore.name, ip: Some(ip), certificates, servers, superseded })
 }

@@ -49,9 +49,12 @@ pub(crate) fn begin(facts: &Facts, site: &Site, uses: u32, ttl_s: u32) -> Plan<B
     );
     let (ip, host) = site.own_address(facts, None)?;
     let name = begun.map_or_else(|| site.machine_name(facts), |machine| Ok(machine.name.clone()))?;
-    let mut terms = TokenTerms::default();
-    (terms.roles, terms.uses, terms.ttl_s) =
-        (vec![Role::Metadata, Role::Data, Role::Client], uses, ttl_s.into());
+    let mut terms = TokenTerms {
+        roles: vec![Role::Metadata, Role::Data, Role::Client],
+        uses,
+        ttl_s: ttl_s.into(),
+        ..TokenTerms::default()
+    };
     let stage = if is_finishing { Stage::Finish } else { Stage::Install };
     Ok(Box::new(Bootstrap { site: site.clone(), terms, name, ip, host, stage }))
 }
@@ -87,8 +90,10 @@ impl Bootstrap {
                 facts.once(action::certify(&authority, holder, Some(key(facts, role)?.pem)))?.clone(),
             ));
         }
-        let servers =
-            vec![ServerEntry::new(1, SocketAddr::new(self.ip, self.site.port(Role::Metadata)).into())];
+        let servers = vec![ServerEntry {
+            id: 1,
+            address: SocketAddr::new(self.ip, self.site.port(Role::Metadata)).into(),
+        }];
         self.site.install(
             facts,
             Parts { name: &self.name, ip: Some(self.ip), certificates, servers, superseded: Vec::new() },
@@ -107,9 +112,12 @@ impl Bootstrap {
         if Version::own().newest >= version::BLOCK_MOUNTS {
             configure(FUSEBLK, "on")?;
         }
-        let mut enabling = Enabling::default();
-        (enabling.authority, enabling.issued) = (authority(facts)?, self.holders().into());
-        (enabling.first_id, enabling.grows_pool) = (1, true);
+        let mut enabling = Enabling {
+            authority: authority(facts)?,
+            issued: self.holders().into(),
+            first_id: 1,
+            grows_pool: true,
+        };
         facts.cluster().order(Order::Enable(enabling))?;
         // A backup from before would lack the authority.
         if Version::own().newest >= version::FLEET { configure(BACKUP_INTERVAL, "1h") } else { Ok(()) }

@@ -100,7 +100,7 @@ fn named_members(
         let Ok(found) = facts.resolve(named).caught()? else { continue };
         let member =
             servers.members.iter().find(|member| member.address.is_some_and(|at| found.contains(&at)));
-        entries.extend(member.map(|member| ServerEntry::new(member.id.0, named.clone())));
+        entries.extend(member.map(|member| ServerEntry { id: member.id.0, address: named.clone() }));
     }
     Ok(entries)
 }
@@ -114,9 +114,12 @@ impl Join {
     /// Gets the certificates, and writes this machine's files.
     fn enroll(&self, facts: &Facts) -> Plan {
         let Flags { site, token, roles, replace, .. } = &self.flags;
-        let mut request = JoinRequest::default();
-        (request.secret, request.machine, request.roles) =
-            (token.secret, site.machine_name(facts)?, roles.clone());
+        let mut request = JoinRequest {
+            secret: token.secret,
+            machine: site.machine_name(facts)?,
+            roles: roles.clone(),
+            ..JoinRequest::default()
+        };
         if replace.is_some() && roles.is_empty() {
             request.roles = vec![Role::Metadata, Role::Data];
         }

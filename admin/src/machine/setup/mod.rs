@@ -171,8 +171,10 @@ impl Site {
             let listed = parts.servers.iter_mut().filter(|entry| entry.id == own.id);
             listed.for_each(|entry| entry.address = machine.public_address(own.listen));
         }
-        facts
-            .correct(action::create_machine(machine, ClusterFile::new(cluster, 1, parts.servers, Vec::new())))
+        facts.correct(action::create_machine(
+            machine,
+            ClusterFile { cluster, pool_size: 1, metadata: parts.servers, data: Vec::new() },
+        ))
     }
 
     fn server(&self, facts: &Facts, role: Role, id: u32, ip: Option<IpAddr>) -> Plan<Server> {

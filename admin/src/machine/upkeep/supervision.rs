@@ -25,7 +25,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One server that is to run. It is restarted when this changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Duty {
     /// Metadata or data.
     pub role: Role,

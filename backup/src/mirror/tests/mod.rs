@@ -259,7 +259,7 @@ fn a_stream_that_outgrows_its_staging_goes_on_in_place() {
     let mut in_place = 0;
     after_every_step(|seed, mut site, _| {
         site.leave_free((288 << 10) + seed % 8 * 4096);
-        let transfer = Transfer::new(Some(label(0)), site.take_snapshot());
+        let transfer = Transfer { from: Some(label(0)), to: site.take_snapshot() };
         let mut receive = || {
             let (Mirror(mut receiver), source) = (site.open(), Source(site.cluster.clone()));
             receiver.set_strategy(Strategy::StagedIfItFits);

@@ -207,7 +207,7 @@ impl Model {
             ctime: Timestamp { seconds: *changed as i64, nanoseconds: 0 },
             ..blank().attr
         };
-        Some(Described::new(attr, *written, link, false))
+        Some(Described { attr, modified: *written, link, has_xattrs: false })
     }
 }
 
@@ -278,6 +278,11 @@ impl Backend for Cluster {
     }
 
     fn survey(&self, _: u64, _: &FileView, bytes: Range<u64>, _: &Question) -> Response<Findings> {
-        Box::pin(async move { Ok(Findings::new(Stored::new(vec![bytes.clone()], bytes.end), Vec::new())) })
+        Box::pin(async move {
+            Ok(Findings {
+                stored: Stored { spans: vec![bytes.clone()], until: bytes.end },
+                freed: Vec::new(),
+            })
+        })
     }
 }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use fs_client::fuse::MountError;
 use fs_client::fuse::mount::detach_dead;
 use fs_client::fuse::mountinfo::{MountInfo, top_at};
-use fs_client::mount::{RunOptions, run_with_options};
+use fs_client::mount::run;
 use fs_client::mount_options::{CacheMode, MountConfig};
 use fs_client::snapshot::JobSnapshot;
 use protocol::text::escape_path;
@@ -82,14 +82,12 @@ impl Mount {
         (kernel.source, kernel.read_only, kernel.no_suid, kernel.no_dev) = (source, true, true, true);
         // The directories above the snapshot's may have kept other users out.
         kernel.allow_other = false;
-        let mut options = RunOptions::default();
-        (options.resolver, options.job, options.fuseblk) = (client.resolver, Some(snapshot), Some(false));
+        (config.resolver, config.job, config.fuseblk) = (client.resolver, Some(snapshot), Some(false));
         // For the kernel's read-ahead.
-        options.cache.mode = Some(CacheMode::Full);
+        config.cache.mode = Some(CacheMode::Full);
         let ((is_ready, ready), (stop, stopped), (end, ended)) =
             (oneshot::channel(), oneshot::channel(), oneshot::channel());
-        let serve =
-            async move || Ok(run_with_options(config, options, is_ready, async { _ = stopped.await }).await?);
+        let serve = async move || Ok(run(config, is_ready, async { _ = stopped.await }).await?);
         std::thread::Builder::new()
             .name("mount".into())
             .spawn(move || _ = end.send(runtime::block_on_local(serve())))?;

@@ -119,8 +119,8 @@ impl Restore {
         [source, place]: [&[u8]; 2],
         safety: Option<u64>,
     ) -> Result<Options> {
-        let mut options = Options::default();
-        (options.is_dry, options.is_unprotected) = (self.dry_run, self.no_snapshot);
+        let mut options =
+            Options { is_dry: self.dry_run, is_unprotected: self.no_snapshot, ..Options::default() };
         let job = &mut options.job;
         (job.snapshot, job.source, job.place) =
             (snapshot.id, names(&source[snapshot.path.len()..])?, names(place)?);

@@ -89,10 +89,12 @@ pub(super) async fn follow_orders(driver: &Driver, connection: &Connection) -> R
 }
 
 fn report(driver: &Driver) -> Report {
-    let mut report = Report::default();
-    report.epoch = driver
-        .map_epoch()
-        .min(driver.stripes.orders.borrow().as_ref().map(|orders| orders.epoch).unwrap_or_default());
+    let mut report = Report {
+        epoch: driver
+            .map_epoch()
+            .min(driver.stripes.orders.borrow().as_ref().map(|orders| orders.epoch).unwrap_or_default()),
+        ..Report::default()
+    };
     let pools = driver.stripes.pools.borrow();
     for (pg, replica) in driver.groups.borrow().iter().filter(|(pg, _)| pools.contains(&pg.pool)) {
         replica.report_cold(report.pools.entry(pg.pool).or_insert_with(PoolReport::default));

@@ -85,7 +85,7 @@ impl Primary {
             Phase::Active | Phase::Broken => self.peers.values().find(may_be),
             Phase::TakingOver | Phase::Ready => self.awaited_undoers(g).find(may_be),
         };
-        Some(Reinstatement::new(g.copy.pg, g.version(), peer?.member.server))
+        Some(Reinstatement { pg: g.copy.pg, version: g.version(), server: peer?.member.server })
     }
 
     /// The member may lack acknowledged writes: it is backfilled from its next answer on.

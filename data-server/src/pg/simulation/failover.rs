@@ -86,7 +86,9 @@ impl Trio {
         };
         let read =
             DataRequest::Read { context, offset: 0, length: 8, floor: None, near: false, lease: false };
-        self.step(1, |replica, cx| replica.handle_request(cx, RequestToken(token), read, Bytes::new()));
+        self.step(1, |replica, cx| {
+            replica.handle_request(cx, RequestToken(token), (read, None), Bytes::new(), None)
+        });
     }
 
     fn served(&self) -> Vec<u64> {

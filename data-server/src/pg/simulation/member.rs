@@ -71,7 +71,9 @@ impl Alone {
         };
         let read =
             DataRequest::Read { context, offset: 0, length: 8, floor: Some(ANY), near: false, lease: false };
-        let said = self.step(|replica, cx| replica.handle_request(cx, RequestToken(1), read, Bytes::new()));
+        let said = self.step(|replica, cx| {
+            replica.handle_request(cx, RequestToken(1), (read, None), Bytes::new(), None)
+        });
         said.iter().any(|output| matches!(output, Output::Reply { response: Ok(_), .. }))
     }
 }

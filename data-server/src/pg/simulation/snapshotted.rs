@@ -335,7 +335,15 @@ impl SnapshottedFile {
             }
             Intent::Prune => {
                 let snapshots = self.snapshots.keys().copied().collect();
-                (sync, Some(Versioning::Prune(Pruning::new(INODE, snapshots, self.revision, fence))))
+                (
+                    sync,
+                    Some(Versioning::Prune(Pruning {
+                        inode: INODE,
+                        snapshots,
+                        revision: self.revision,
+                        fence,
+                    })),
+                )
             }
         };
         Job { intent, body, versioning, payload, groups: Vec::new(), attempts: Vec::new(), retry_at: 0 }

@@ -170,7 +170,7 @@ mod tests {
     }
 
     fn pruning(snapshots: &[u64], revision: u64) -> Pruning {
-        Pruning::new(InodeId(1), snapshots.to_vec(), revision, Default::default())
+        Pruning { inode: InodeId(1), snapshots: snapshots.to_vec(), revision, fence: Default::default() }
     }
 
     #[test]

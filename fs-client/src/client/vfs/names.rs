@@ -252,7 +252,7 @@ impl<'a> Call<'a> {
                     let single = || {
                         self.vfs.removers.borrow_mut().remove(os::boottime(), (0, place.0), |process| process)
                     };
-                    let removal = tree.map_or_else(single, |run| Removal::new(run, Motive::Listed));
+                    let removal = tree.map_or_else(single, |run| Removal { run, motive: Motive::Listed });
                     let removed = self
                         .vfs
                         .engine

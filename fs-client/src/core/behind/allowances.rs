@@ -97,7 +97,7 @@ mod tests {
     const QUOTA: InodeId = InodeId(7);
 
     fn bytes(count: u64) -> Amount {
-        Amount::new(count, 0)
+        Amount { bytes: count, inodes: 0 }
     }
 
     #[test]
@@ -107,7 +107,7 @@ mod tests {
         allowances.renew(&[(QUOTA, bytes(100))]);
         assert_eq!([20, 40].map(|count| allowances.spend(QUOTA, bytes(count))), [Ok(false), Ok(true)]);
         assert_eq!(allowances.spend(QUOTA, bytes(41)), Err(Shortage::UntilRenewed));
-        assert_eq!(allowances.spend(QUOTA, Amount::new(0, 1)), Err(Shortage::Lasting));
+        assert_eq!(allowances.spend(QUOTA, Amount { bytes: 0, inodes: 1 }), Err(Shortage::Lasting));
         assert_eq!(allowances.send([].into_iter(), [(QUOTA, bytes(40))].into_iter()), [QUOTA]);
         allowances.spend(QUOTA, bytes(10)).expect("it has credit");
         allowances.renew(&[(QUOTA, bytes(100))]);

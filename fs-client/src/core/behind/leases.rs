@@ -226,7 +226,10 @@ impl Behind {
         let batched = self.stream.all().skip(1).flat_map(|pending| pending.growth.clone());
         let buffered = self.buffered.iter().filter_map(|(_, inode)| {
             let lease = &self.leases[inode];
-            Some((lease.quota?, Amount::new(lease.charged_end.saturating_sub(lease.attr.size), 0)))
+            Some((
+                lease.quota?,
+                Amount { bytes: lease.charged_end.saturating_sub(lease.attr.size), inodes: 0 },
+            ))
         });
         self.allowances.send(returned, batched.chain(buffered))
     }

@@ -111,7 +111,7 @@ impl Behind {
         }
         let open = &mut self.stream.open;
         open.extras.qualifiers.extend(change.qualifier.map(|qualifier| (open.changes as u32, qualifier)));
-        self.append(now, bytes, Deferred::new(op, change.time, created));
+        self.append(now, bytes, Deferred { op, time: change.time, created });
         if moved.into_iter().flatten().any(|inode| self.policy.was_synced(now, inode)) {
             change.prediction.barrier = self.stream.changed_in;
         }
@@ -137,10 +137,10 @@ impl Behind {
     /// The quota that a change counts against, and what it adds.
     fn growth(&self, op: &WriteOp) -> (Option<InodeId>, Amount) {
         match op {
-            WriteOp::Create { parent, .. } => (self.leases[parent].quota, Amount::new(0, 1)),
+            WriteOp::Create { parent, .. } => (self.leases[parent].quota, Amount { bytes: 0, inodes: 1 }),
             WriteOp::Setattr { inode, change: SetAttr { size: Some(size), .. } } => {
                 let lease = &self.leases[inode];
-                (lease.quota, Amount::new(size.saturating_sub(lease.attr.size), 0))
+                (lease.quota, Amount { bytes: size.saturating_sub(lease.attr.size), inodes: 0 })
             }
             _ => (None, Amount::ZERO),
         }
@@ -480,7 +480,7 @@ impl Behind {
         require(lease.state == State::Held && !lease.is_stale && is_plain)?;
         let (quota, committed) = (lease.quota, lease.attr.size);
         let (size, end) = quota.map_or((0, 0), |_| place(committed));
-        self.spend(quota, Amount::new(end.saturating_sub(size), 0), may_ask)?;
+        self.spend(quota, Amount { bytes: end.saturating_sub(size), inodes: 0 }, may_ask)?;
         let lease = self.leases.get_mut(&inode).expect("it was there");
         (lease.used_at, lease.charged_end) = (now, lease.charged_end.max(end));
         Ok(committed)
@@ -511,7 +511,8 @@ impl Behind {
         let since = lease.buffered_since.unwrap_or(now);
         let bytes = CHANGE_BYTES + end.max(lease.bytes());
         let time = written_at.filter(|at| *at > lease.attr.ctime).unwrap_or_else(|| self.clock.next(now));
-        let (quota, growth) = (lease.quota, Amount::new((end as u64).saturating_sub(lease.attr.size), 0));
+        let (quota, growth) =
+            (lease.quota, Amount { bytes: (end as u64).saturating_sub(lease.attr.size), inodes: 0 });
         self.make_room(bytes);
         self.note_growth(quota, growth);
         let mut change = Applying::new(now, time);
@@ -529,7 +530,7 @@ impl Behind {
             lease.attr = Attr { size, blocks, mtime: time, ..lease.attr };
         });
         let op = WriteOp::WriteInline { inode, offset: Some(start as u64), data, kill_privileges: false };
-        self.append(since, bytes, Deferred::new(op, time, None));
+        self.append(since, bytes, Deferred { op, time, created: None });
         change.prediction
     }
 

@@ -123,7 +123,7 @@ impl Behind {
         let (end, allocated) = (length as u64, length.next_multiple_of(BLOCK_BYTES) as u64);
         let time = written_at.filter(|at| *at > ctime).unwrap_or_else(|| self.clock.next(now));
         self.make_room(CHANGE_BYTES);
-        self.note_growth(self.leases[&inode].quota, Amount::new(end, 0));
+        self.note_growth(self.leases[&inode].quota, Amount { bytes: end, inodes: 0 });
         let mut change = Applying::new(now, time);
         self.touch(&mut change, inode, false, |lease| {
             (lease.inline, lease.is_fresh) = (None, false);
@@ -131,7 +131,7 @@ impl Behind {
         });
         let allocated = allocated.cast_signed();
         let op = WriteOp::CommitWrite { inode, truncate_seq: 0, end, allocated, kill_privileges: false };
-        self.append(since, CHANGE_BYTES, Deferred::new(op, time, None));
+        self.append(since, CHANGE_BYTES, Deferred { op, time, created: None });
         let (batch, open) = (self.stream.open_number(), &mut self.stream.open);
         open.staged.push((inode, bytes.clone()));
         (open.unwritten, open.staged_bytes) = (open.unwritten + 1, open.staged_bytes + length);

@@ -69,8 +69,8 @@ fn asking() -> (Behind, Batched) {
     let mut grant =
         Grant::new(Attr { kind: FileKind::Directory, nlink: 2, ..attr(DIRECTORY.0, 0) }, InodeId::ROOT, 100);
     (grant.entries, grant.name) = (Some(Vec::new()), Some((InodeId::ROOT, name("d"))));
-    let mut batched = Batched::default();
-    (batched.grants, batched.numbers) = (vec![grant], Some(1000..1000 + batch::NUMBERS));
+    let mut batched =
+        Batched { grants: vec![grant], numbers: Some(1000..1000 + batch::NUMBERS), ..Batched::default() };
     (behind, batched)
 }
 

@@ -83,7 +83,7 @@ impl Cache {
         if !self.entries.contains_key(&inode) {
             if is_overtaken || is_full {
                 self.series.revoke(inode, stamp.number + 1);
-                self.releases.push(Recall::new(inode, Parts::ALL, stamp.number));
+                self.releases.push(Recall { inode, parts: Parts::ALL, number: stamp.number });
                 return false;
             }
             let entry = Box::<Entry>::default();

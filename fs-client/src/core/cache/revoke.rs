@@ -144,7 +144,7 @@ impl Cache {
     pub(super) fn release(&mut self, inode: InodeId) {
         let Some(number) = self.entries.get(&inode).map(|entry| entry.number) else { return };
         self.series.revoke(inode, number + 1);
-        self.releases.push(Recall::new(inode, Parts::ALL, number));
+        self.releases.push(Recall { inode, parts: Parts::ALL, number });
         self.remove(inode);
     }
 
@@ -182,8 +182,10 @@ impl Cache {
 
     /// What the leader has to be told, before anything else is sent.
     pub(crate) fn poll_release(&mut self) -> Option<Release> {
-        let mut release = Release::default();
-        release.leases = self.releases.drain(..self.releases.len().min(RELEASE_MAX)).collect();
+        let mut release = Release {
+            leases: self.releases.drain(..self.releases.len().min(RELEASE_MAX)).collect(),
+            ..Release::default()
+        };
         let named =
             release.leases.iter().filter(|lease| lease.parts.has(Parts::NAME)).map(|lease| lease.inode);
         for inode in named.chain(self.announcements.drain(..)) {

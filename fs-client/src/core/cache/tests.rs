@@ -87,19 +87,22 @@ fn the_horizon_advances_only_after_the_recall_that_the_renewal_names() {
     let (mut cache, late) = (filled(), NOW + TERM);
     cache.renew(late, late, TIMEOUT, 2, u32::MAX);
     assert_eq!(cache.attr(late, DIRECTORY), None);
-    cache.begin_recall(late, Recall::new(FILE, Parts::BODY, 2));
+    cache.begin_recall(late, Recall { inode: FILE, parts: Parts::BODY, number: 2 });
     assert!(cache.attr(late, DIRECTORY).is_some() && cache.attr(late, FILE).is_none());
 }
 
 #[test]
 fn a_grant_that_a_recall_overtook_is_released_unused() {
     let mut cache = cache();
-    let recall = Recall::new(FILE, Parts::BODY, 2);
+    let recall = Recall { inode: FILE, parts: Parts::BODY, number: 2 };
     cache.begin_recall(NOW, recall);
     cache.end_recall(NOW, recall, true);
     list(&mut cache, NOW, 1, vec![file(FILE, "f")]);
     assert_eq!(found(&mut cache, "f"), None);
-    assert_eq!(cache.poll_release().expect("two").leases, [recall, Recall::new(FILE, Parts::ALL, 1)]);
+    assert_eq!(
+        cache.poll_release().expect("two").leases,
+        [recall, Recall { inode: FILE, parts: Parts::ALL, number: 1 }]
+    );
 }
 
 #[test]
@@ -107,7 +110,7 @@ fn a_recalled_name_is_dropped_from_the_kernel_and_its_handles_are_announced() {
     let mut cache = filled();
     cache.lend_name(NOW, DIRECTORY, &name("f"), FILE);
     assert!([1, 2].iter().all(|handle| cache.open(NOW, FILE, *handle).is_some()) && cache.close(FILE, 1));
-    let recall = Recall::new(FILE, Parts::NAME, 2);
+    let recall = Recall { inode: FILE, parts: Parts::NAME, number: 2 };
     assert!(cache.begin_recall(NOW, recall).names >= Some(NOW + TERM));
     assert_eq!((cache.open(NOW, FILE, 3), cache.poll_release()), (None, None));
     assert_eq!(cache.name_in_kernel(FILE), Some((DIRECTORY, name("f"))));
@@ -144,7 +147,7 @@ fn a_recall_follows_a_name_that_this_session_renames_meanwhile() {
         let mut cache = filled();
         cache.lend_name(NOW, DIRECTORY, &name("f"), FILE);
         let (targets, update) = rename(&mut cache, 2);
-        cache.begin_recall(NOW, Recall::new(FILE, Parts::NAME, 3));
+        cache.begin_recall(NOW, Recall { inode: FILE, parts: Parts::NAME, number: 3 });
         let old = cache.name_in_kernel(FILE).expect("it was lent");
         drop(if has_update { cache.update(NOW, &update) } else { cache.doubt(&targets) });
         cache.end_change(&targets);
@@ -164,7 +167,7 @@ fn a_recall_drops_the_name_that_the_kernel_took_from_a_rename_without_effect() {
     (update.items, update.entries) = (Vec::new(), Vec::new());
     cache.follow(NOW, &targets, &update);
     cache.end_change(&targets);
-    cache.begin_recall(NOW, Recall::new(FILE, Parts::NAME, 3));
+    cache.begin_recall(NOW, Recall { inode: FILE, parts: Parts::NAME, number: 3 });
     cache.name_dropped(FILE, &(DIRECTORY, name("f")));
     assert_eq!(cache.name_in_kernel(FILE), Some((DIRECTORY, name("g"))));
 }
@@ -215,7 +218,7 @@ fn a_recall_waits_for_attributes_that_an_earlier_invalidation_missed() {
     cache.doubt(&targets);
     let until = cache.keep_lent(FILE);
     assert!(until >= NOW + TERM);
-    let recall = Recall::new(FILE, Parts::BODY, 3);
+    let recall = Recall { inode: FILE, parts: Parts::BODY, number: 3 };
     assert_eq!(cache.begin_recall(NOW, recall).attributes, Some(until));
 }
 

@@ -9,7 +9,6 @@ const UNSEEN_MAX: Duration = Duration::from_millis(250);
 
 /// What a thread is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Activity {
     /// It has ended.
     Gone,

@@ -210,7 +210,9 @@ fn lead(world: &mut World, request: &Request) -> Reply {
     };
     match request {
         Request::Meta(MetaRequest::OpenSession { .. }) => Reply::Meta(session),
-        Request::Reassert(_) | Request::Renew { .. } => Reply::Renewed(Renewed::new(session, 0, 100)),
+        Request::Reassert(_) | Request::Renew { .. } => {
+            Reply::Renewed(Renewed { session, recalled: 0, limit: 100 })
+        }
         Request::Fetch(Fetch::View { inode, .. }) => {
             if world.appends > 0 && world.holds == 0 {
                 world.appends -= 1;
@@ -226,9 +228,11 @@ fn lead(world: &mut World, request: &Request) -> Reply {
         }
         Request::ChangeLease { change, .. } => {
             world.holds += u32::from(change.mode >= WriteMode::Extending);
-            let mut grant = WriteGrant::default();
-            (grant.mode, grant.view) =
-                (change.mode, Some(chunk_view(change.inode.0, world.size, world.size)));
+            let mut grant = WriteGrant {
+                mode: change.mode,
+                view: Some(chunk_view(change.inode.0, world.size, world.size)),
+                ..WriteGrant::default()
+            };
             Reply::Leased(grant, None)
         }
         Request::Meta(MetaRequest::Write { op: WriteOp::CommitWrite { inode, .. }, .. }) => {

@@ -278,7 +278,7 @@ impl Contents {
     async fn zero_chunks(self: &Rc<Self>, view: &Rc<FileView>, job: &mut Job) -> Result<u64, DataFailure> {
         let bytes = job.range.offset..job.range.offset + job.range.length;
         let stored = match job.range.length {
-            ..=UNASKED_BYTES_MAX => Stored::new(vec![bytes.clone()], bytes.end),
+            ..=UNASKED_BYTES_MAX => Stored { spans: vec![bytes.clone()], until: bytes.end },
             _ => self.stored(&FileBytes::Chunks(view.clone()), bytes).await?,
         };
         let Stored { spans, until, .. } = stored.bridged(HOLE_BYTES_MIN - 1).limited(WINDOW_BYTES);

@@ -35,7 +35,7 @@ impl FileBytes {
 /// A range that has data from its start up to `end`.
 fn filled(bytes: Range<u64>, end: u64) -> Stored {
     let span = Some(bytes.start..end.min(bytes.end)).filter(|span| !span.is_empty());
-    Stored::new(span.into_iter().collect(), bytes.end)
+    Stored { spans: span.into_iter().collect(), until: bytes.end }
 }
 
 /// The first byte that is data, or that is not, in what a survey from `offset` on has found.

@@ -294,7 +294,10 @@ impl Contents {
         let may_count_later =
             allocated == 0 || allocated > 0 && node.view().is_some_and(|now| now.attr.blocks > 0);
         if may_count_later && self.files.may_defer(node, view) {
-            self.files.defer(node, (allocated > 0).then(|| Appended::new(view.truncate_seq(), 0, allocated)));
+            self.files.defer(
+                node,
+                (allocated > 0).then(|| Appended { truncate_seq: view.truncate_seq(), end: 0, allocated }),
+            );
             return Ok(Round::Done);
         }
         self.commit(node, job, Commit::Chunks { view, end }).await
@@ -394,7 +397,11 @@ impl Contents {
         if may_defer && node.lease.get().may_defer_append(end) {
             self.files.defer(
                 node,
-                Some(Appended::new(view.truncate_seq(), end, std::mem::take(&mut job.allocated))),
+                Some(Appended {
+                    truncate_seq: view.truncate_seq(),
+                    end,
+                    allocated: std::mem::take(&mut job.allocated),
+                }),
             );
             node.grow(end);
             return Ok(Round::Done);

@@ -26,7 +26,6 @@ use tree::Tree;
 
 /// What a restore has done, or would do.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Restored {
     /// What this run has created, changed or moved.
     pub paths: Vec<PathBuf>,

@@ -208,8 +208,7 @@ fn unknown_certificates(txn: &mut dyn Transaction, name: &str, unlisted: bool) -
         return Ok(None);
     }
     machines::require_fleet(txn)?;
-    let mut holder = Holder::default();
-    holder.name = whole_machine(name);
+    let mut holder = Holder { name: whole_machine(name), ..Holder::default() };
     Ok(Some(holder))
 }
 
@@ -223,8 +222,7 @@ fn holders_named(txn: &mut dyn Transaction, name: &str, unlisted: bool) -> Resul
     match valid.first() {
         // Machines choose their own names, so one may share that of an offline certificate.
         _ if unlisted => {
-            let mut holder = Holder::default();
-            holder.name = name.to_owned();
+            let mut holder = Holder { name: name.to_owned(), ..Holder::default() };
             txn.put(holder_key(name), encode(&holder));
             Ok(vec![holder])
         }

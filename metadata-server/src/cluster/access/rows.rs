@@ -103,8 +103,7 @@ pub(crate) fn revocations(state: &dyn View, known: u64) -> Result<Option<Revocat
     if head.version <= known {
         return Ok(None);
     }
-    let mut list = Revocations::default();
-    list.version = head.version;
+    let mut list = Revocations { version: head.version, ..Revocations::default() };
     let rows = state.scan(&[key::REVOKED], &[key::REVOKED + 1], usize::MAX)?;
     list.names = rows.iter().map(|(row, _)| String::from_utf8_lossy(&row[1..]).into_owned()).collect();
     Ok(Some(list))
@@ -119,11 +118,11 @@ pub(super) fn tokens(state: &dyn View) -> Result<Vec<(TokenHash, TokenRow)>> {
 }
 
 pub(super) fn token_infos(state: &dyn View) -> Result<Vec<TokenInfo>> {
-    let info = |(hash, row): (TokenHash, TokenRow)| {
-        let mut info = TokenInfo::default();
-        (info.id, info.used) = (hash.id(), row.joined.len() as u32);
-        (info.terms, info.expires) = (row.terms, row.expires);
-        info
+    let info = |(hash, row): (TokenHash, TokenRow)| TokenInfo {
+        id: hash.id(),
+        used: row.joined.len() as u32,
+        terms: row.terms,
+        expires: row.expires,
     };
     Ok(tokens(state)?.into_iter().map(info).collect())
 }

@@ -47,10 +47,7 @@ impl Lineage {
     }
 
     pub(crate) fn record_term(&mut self, cx: &mut Context<'_>) {
-        if cx.replica.options.records_terms
-            && !self.has_term
-            && cx.replica.machine.cluster_version() >= ACCIDENTS
-        {
+        if !self.has_term && cx.replica.machine.is_formed() {
             let term = cx.now.wall.seconds.cast_unsigned() << 30 | u64::from(cx.now.wall.nanoseconds);
             let proposed = cx.propose(|txn| begin_term(txn, term));
             self.has_term = proposed.is_ok();

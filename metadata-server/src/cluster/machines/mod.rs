@@ -144,8 +144,8 @@ fn read_fleet(cx: &mut Context<'_>, request: &Request) -> Flow {
         let state = cx.replica.machine.committed();
         Ok(Some(match request {
             Request::Orders => {
-                let mut orders = Orders::default();
-                (orders.settings, orders.restored_at) = (settings::values(&state)?, restored_at(&state)?);
+                let mut orders =
+                    Orders { settings: settings::values(&state)?, restored_at: restored_at(&state)? };
                 Reply::Orders(orders)
             }
             Request::Hosts => {

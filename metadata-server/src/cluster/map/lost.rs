@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// A group keeps its last member, so that nobody takes it for empty. Who leads the others is the planner's
 /// decision, by the same rules as ever: a certain member, or when all are uncertain and there, the one with most.
-pub(crate) fn declare_lost(
+pub fn declare_lost(
     txn: &mut dyn Transaction,
     nonce: u128,
     server: DataServerId,
@@ -88,7 +88,7 @@ pub(crate) fn declare_lost(
 }
 
 /// Gives each group whose members were all declared lost another one, by what running servers said last.
-pub(crate) fn salvage(
+pub fn salvage(
     txn: &mut dyn Transaction,
     nonce: u128,
     or_empty: bool,

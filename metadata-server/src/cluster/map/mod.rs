@@ -24,12 +24,10 @@ pub(crate) use leader::{
     order_full_ratios, order_loss, order_removal, order_salvage, publish_map, scrub_status, subscribe,
     take_out_overdue,
 };
-pub(crate) use lost::{declare_lost, salvage};
+pub use lost::{declare_lost, salvage};
 pub use prep::{PgUpdate, Registration};
-pub(crate) use prep::{
-    all_groups, begin_tickets, change_group, forget_server, leave, mark_down, note_failure, register,
-    remove_server, set_full_ratios, set_in, update_groups,
-};
+pub(crate) use prep::{all_groups, begin_tickets, forget_server, mark_down, note_failure, set_full_ratios};
+pub use prep::{change_group, leave, register, remove_server, set_in, update_groups};
 pub(crate) use reports::{
     DataServers, Rates, full_ratios, led_groups, note_report, outlived_since, overdue, pool_space,
     recovering, recovery, report_age, scrub_summary, shared_room, space_model, store_positions,

@@ -55,7 +55,7 @@ pub(crate) fn begin_tickets(txn: &mut dyn Transaction, secret: TicketSecret) -> 
 
 /// A data server is up. Its places in groups are kept if its store is the same; after an unclean stop it is
 /// uncertain in all of them. Its previous session ends.
-pub(crate) fn register(txn: &mut dyn Transaction, registration: &Registration<'_>) -> Result<()> {
+pub fn register(txn: &mut dyn Transaction, registration: &Registration<'_>) -> Result<()> {
     let Registration { server, session, said } = *registration;
     if txn.draft().get(&key::map_removed(server, said.store))?.is_some() {
         return Err(MetaError::Refused(format!(
@@ -173,7 +173,7 @@ pub(crate) fn mark_down(txn: &mut dyn Transaction, server: DataServerId, session
 }
 
 /// A data server ends its session: because it cannot go on, if it says why.
-pub(crate) fn leave(
+pub fn leave(
     txn: &mut dyn Transaction,
     server: DataServerId,
     session: SessionId,
@@ -199,7 +199,7 @@ pub(crate) fn note_failure(
 }
 
 /// Takes a server out of placement or back in. `automatic` decisions end when the server returns.
-pub(crate) fn set_in(
+pub fn set_in(
     txn: &mut dyn Transaction,
     server: DataServerId,
     in_cluster: bool,
@@ -223,7 +223,7 @@ pub(crate) fn set_in(
 
 /// Forgets a server that no group needs. Its store is remembered, so that it does not come back with what it
 /// held then.
-pub(crate) fn remove_server(txn: &mut dyn Transaction, server: DataServerId) -> Result<()> {
+pub fn remove_server(txn: &mut dyn Transaction, server: DataServerId) -> Result<()> {
     let Some(info) = txn.load::<DataServerInfo>(&key::map_server(server))? else {
         let removed = [&[key::MAP, key::MAP_REMOVED], &u64::from(server.0).to_be_bytes()[..]].concat();
         if !txn.draft().scan(&removed, &key::prefix_end(&removed), 1)?.is_empty() {
@@ -273,7 +273,7 @@ pub(crate) fn forget_server(
 }
 
 /// Carries out the planner's decisions, except those that came too late. Says how many it carried out.
-pub(crate) fn update_groups(txn: &mut dyn Transaction, updates: &[PgUpdate]) -> Result<usize> {
+pub fn update_groups(txn: &mut dyn Transaction, updates: &[PgUpdate]) -> Result<usize> {
     let mut done = 0;
     for update in updates {
         let old = group(txn, update.pg)?.unwrap_or_default();
@@ -307,7 +307,7 @@ pub(super) fn group_led_by(
 }
 
 /// Carries out a primary's wish, by compare-and-set.
-pub(crate) fn change_group(
+pub fn change_group(
     txn: &mut dyn Transaction,
     from: DataServerId,
     pg: PgId,

@@ -1,6 +1,4 @@
 //! What data servers have told this leader, and what follows from it.
-//!
-//! The functions take single tables, because the released `LeaderMemory` has those as public fields.
 
 use super::clones::Claims;
 use crate::cluster::placement::Positions;
@@ -228,3 +226,6 @@ pub(crate) fn space_model(reports: &Reports, ratios: FullRatios) -> Model {
 pub(crate) fn full_ratios(replica: &AnyReplica<'_>) -> FullRatios {
     load(&replica.machine.committed(), &key::system("full_ratios")).ok().flatten().unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests;

@@ -167,17 +167,7 @@ pub(super) fn orphans(map: &ClusterMap) -> Vec<OverrideUpdate> {
 
 /// What to move so that the fullest server of each pool has at most its share and 5 %, or less than one group more.
 /// Ends at `moves_max` replicas in all pools together, and where more than [`OVERRIDES_MAX`] groups would have overrides.
-pub fn propose(map: &ClusterMap, crush: &CrushMap, moves_max: usize) -> Proposal {
-    propose_with(map, crush, moves_max, &Placements::default())
-}
-
-/// As [`propose`], without asking CRUSH again.
-pub(super) fn propose_with(
-    map: &ClusterMap,
-    crush: &CrushMap,
-    moves_max: usize,
-    known: &Placements,
-) -> Proposal {
+pub(super) fn propose(map: &ClusterMap, crush: &CrushMap, moves_max: usize, known: &Placements) -> Proposal {
     let mut left = moves_max.min(OVERRIDES_MAX.saturating_sub(map.overrides.len()));
     let (mut proposal, weights) = (Proposal::default(), weights(map));
     for (id, pool) in &map.pools {

@@ -1,6 +1,6 @@
 //! The balancer: orders of administrators, and what the leader does by itself.
 
-use super::balance::{Proposal, auto_moves, propose_with, waits_for, worst};
+use super::balance::{Proposal, auto_moves, propose, waits_for, worst};
 use super::overrides::{AUTO, balance_once, clear_overrides, set_auto_balance, set_overrides};
 use super::passes::Planner;
 use crate::cluster::pools::PLACED_AT_ONCE;
@@ -78,7 +78,7 @@ impl Planner {
         let (map, known) = (cx.replica.machine.map(), &self.placements);
         cx.replica.charge(map.pgs.len());
         (known.missing(map) <= PLACED_AT_ONCE)
-            .then(|| propose_with(map, &self.committed_crush(cx), moves_max, known))
+            .then(|| propose(map, &self.committed_crush(cx), moves_max, known))
     }
 
     /// The committed CRUSH map; one without devices before there is any.

@@ -28,7 +28,7 @@ const CLASS_NAME_MAX: usize = 16;
 type Servers = [(DataServerId, DataServerInfo)];
 
 /// The map to make another one from.
-pub(crate) fn crush_text(txn: &dyn Transaction) -> Result<String> {
+pub fn crush_text(txn: &dyn Transaction) -> Result<String> {
     let map = match own_crush(txn)? {
         Some(own) => own,
         None => made_crush(txn, |info| info.crush_weight)?,
@@ -37,7 +37,7 @@ pub(crate) fn crush_text(txn: &dyn Transaction) -> Result<String> {
 }
 
 /// Takes an administrator's map, unless `dry_run`.
-pub(crate) fn set_crush(txn: &mut dyn Transaction, text: &str, dry_run: bool) -> Result<CrushChange> {
+pub fn set_crush(txn: &mut dyn Transaction, text: &str, dry_run: bool) -> Result<CrushChange> {
     if text.len() > CRUSH_BYTES_MAX {
         return refused(format!("the map has {} bytes as text; {CRUSH_BYTES_MAX} fit", text.len()));
     }
@@ -85,7 +85,7 @@ pub(crate) fn set_crush(txn: &mut dyn Transaction, text: &str, dry_run: bool) ->
 }
 
 /// Says of which kind a server's device is.
-pub(crate) fn set_class(txn: &mut dyn Transaction, server: DataServerId, class: Option<&str>) -> Result<()> {
+pub fn set_class(txn: &mut dyn Transaction, server: DataServerId, class: Option<&str>) -> Result<()> {
     if txn.load::<DataServerInfo>(&key::map_server(server))?.is_none() {
         return refused(format!("there is no data server {server}"));
     }

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Forecast {
     /// The bytes that each remaining server gains, less those that it hands on.
     pub growth: BTreeMap<DataServerId, i64>,

@@ -11,11 +11,7 @@ use protocol::meta::MetaError;
 pub(super) const AUTO: &str = "balance_auto";
 
 /// Carries out an administrator's order, once per nonce. Says whether it did.
-pub(crate) fn balance_once(
-    txn: &mut dyn Transaction,
-    nonce: u128,
-    updates: &[OverrideUpdate],
-) -> Result<bool> {
+pub fn balance_once(txn: &mut dyn Transaction, nonce: u128, updates: &[OverrideUpdate]) -> Result<bool> {
     let is_new = pools::is_new_order(txn, nonce)?;
     if is_new && set_overrides(txn, updates)? < updates.len() {
         let why = "the overrides were changed meanwhile; give the order again".to_owned();
@@ -25,7 +21,7 @@ pub(crate) fn balance_once(
 }
 
 /// Drops all overrides.
-pub(crate) fn clear_overrides(txn: &mut dyn Transaction) -> Result<()> {
+pub fn clear_overrides(txn: &mut dyn Transaction) -> Result<()> {
     for pg in overridden(txn)? {
         txn.delete(key::map_override(pg));
     }
@@ -38,7 +34,7 @@ pub(crate) fn set_auto_balance(txn: &mut dyn Transaction, auto: bool) {
 }
 
 /// Carries out what was decided, except what came too late. Says how much it carried out.
-pub(crate) fn set_overrides(txn: &mut dyn Transaction, updates: &[OverrideUpdate]) -> Result<usize> {
+pub fn set_overrides(txn: &mut dyn Transaction, updates: &[OverrideUpdate]) -> Result<usize> {
     let mut done = 0;
     for OverrideUpdate { pg, based_on, to } in updates {
         let row = key::map_override(*pg);

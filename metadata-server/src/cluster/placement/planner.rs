@@ -74,17 +74,6 @@ impl Plan {
     }
 }
 
-/// See the module.
-pub fn plan(input: &PlanInput<'_>) -> Plan {
-    plan_without(input, &BTreeSet::new())
-}
-
-/// As [`plan`], with the servers of rule 7.
-fn plan_without(input: &PlanInput<'_>, unresponsive: &BTreeSet<DataServerId>) -> Plan {
-    let sick = Sick { unresponsive, slow: &BTreeSet::new(), unreachable: &BTreeSet::new() };
-    plan_slice(input, sick, &mut Placements::default(), None, |_| false).plan
-}
-
 /// The servers of rules 7 to 9.
 #[derive(Clone, Copy)]
 pub(crate) struct Sick<'a> {
@@ -492,4 +481,4 @@ fn state(map: &ClusterMap, pool: &Pool, config: Option<&PgConfig>) -> String {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -4,9 +4,10 @@ pub(super) mod autoscale;
 mod prep;
 
 pub(crate) use autoscale::autoscale_warnings;
+pub use prep::change_pool;
 pub(crate) use prep::{
-    INLINE_LIMIT_MAX, PG_NUM_MAX, PLACED_AT_ONCE, all_pools, all_servers, apply_change, change_pool,
-    create_default_pool, failure_domain, is_new_order, known_pool, pool_named, pool_warnings, rule_name,
+    INLINE_LIMIT_MAX, PG_NUM_MAX, PLACED_AT_ONCE, all_pools, all_servers, apply_change, create_default_pool,
+    failure_domain, is_new_order, known_pool, pool_named, pool_warnings, rule_name,
 };
 
 use crate::cluster::space::PoolSpace;

@@ -46,11 +46,7 @@ pub(crate) fn rule_name(crush: &CrushMap, rule: u32) -> String {
 }
 
 /// Carries out an administrator's wish, once per nonce. Says what may not be expected.
-pub(crate) fn change_pool(
-    txn: &mut dyn Transaction,
-    nonce: u128,
-    change: &PoolChange,
-) -> Result<Vec<String>> {
+pub fn change_pool(txn: &mut dyn Transaction, nonce: u128, change: &PoolChange) -> Result<Vec<String>> {
     let (name, _) = cold::keep_places(txn, |txn| apply_change(txn, nonce, change))?;
     match pool_named(txn, name)? {
         Some((id, pool)) => pool_warnings(txn, id, &pool),

@@ -64,15 +64,26 @@ fn all_versions(cx: &Context<'_>, with_sessions: bool) -> Versions {
             *known = client;
         }
     }
-    let process = |kind, id: u64, client: Option<&Client>| {
-        Process::new(kind, id, client.map(|client| client.address), client.map(version_of))
+    let process = |kind, id: u64, client: Option<&Client>| Process {
+        kind,
+        id,
+        address: client.map(|client| client.address),
+        version: client.map(version_of),
     };
-    let mut versions = Versions::default();
-    (versions.cluster, versions.target) = (cx.replica.machine.cluster_version(), cx.replica.version.newest);
+    let mut versions = Versions {
+        cluster: cx.replica.machine.cluster_version(),
+        target: cx.replica.version.newest,
+        ..Versions::default()
+    };
     for member in machines::metadata_members(cx).members {
         let id = member.id.0;
         versions.processes.push(match member.id == cx.replica.config.id {
-            true => Process::new(ProcessKind::Metadata, id.into(), None, Some(cx.replica.version.clone())),
+            true => Process {
+                kind: ProcessKind::Metadata,
+                id: id.into(),
+                address: None,
+                version: Some(cx.replica.version.clone()),
+            },
             false => process(ProcessKind::Metadata, id.into(), servers.get(&(Role::Metadata, id)).copied()),
         });
     }

@@ -62,10 +62,7 @@ pub(crate) struct Recorder {
 impl Recorder {
     /// The leader's periodic work. What is refused is tried again.
     pub(crate) fn tend_journal(&mut self, cx: &mut Context<'_>, sources: Sources<'_>) {
-        if !cx.replica.options.keeps_journal
-            || !cx.replica.machine.is_formed()
-            || cx.now.ms < self.describe_at
-        {
+        if !cx.replica.machine.is_formed() || cx.now.ms < self.describe_at {
             return;
         }
         self.describe_at = cx.now.ms + INTERVAL_MS + cx.replica.machine.map().pgs.len() as u64 / 4;

@@ -27,7 +27,7 @@ pub struct Mended {
 }
 
 /// Mends what is wrong with `id`.
-pub(crate) fn mend(prep: &mut Prep<'_>, id: InodeId, names: &[(InodeId, EntryName)]) -> Result<Mended> {
+pub fn mend(prep: &mut Prep<'_>, id: InodeId, names: &[(InodeId, EntryName)]) -> Result<Mended> {
     let mut mended = Mended::default();
     for _ in 0..ROUNDS_MAX {
         mended.left = examine(&prep.draft, id, names)?;
@@ -296,12 +296,7 @@ fn cut_inline_rows(prep: &mut Prep<'_>, id: InodeId) -> Result<()> {
 }
 
 /// Mends what objects say otherwise than the namespace, if the file is as it was when they were compared.
-pub(crate) fn mend_objects(
-    prep: &mut Prep<'_>,
-    id: InodeId,
-    seen: Option<FsckFile>,
-    mend: &FsckMend,
-) -> Result<()> {
+pub fn mend_objects(prep: &mut Prep<'_>, id: InodeId, seen: Option<FsckFile>, mend: &FsckMend) -> Result<()> {
     let busy = || PrepError::Refused(MetaError::Busy);
     let inode = match find::<Inode>(&prep.draft, &key::inode(id))? {
         Found::Absent => None,
@@ -350,7 +345,7 @@ pub(crate) fn mend_objects(
 
 /// Corrects counts that were found wrong at `seen`, once: whoever counted before that repair counts again. The
 /// recursive totals are computed anew.
-pub(crate) fn mend_counts(
+pub fn mend_counts(
     prep: &mut Prep<'_>,
     seen: Revision,
     inodes: i64,

@@ -7,4 +7,5 @@ pub mod mend;
 
 pub(crate) use audit::Audit;
 pub(crate) use leader::fsck;
-pub(crate) use mend::{Mended, mend_counts, mend_objects};
+pub(crate) use mend::Mended;
+pub use mend::{mend_counts, mend_objects};

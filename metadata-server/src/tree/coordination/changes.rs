@@ -124,8 +124,7 @@ pub(super) fn page(
     let log: Log = load(state, &log_key())?.unwrap_or_default();
     let since = logged_since(state, &cursor.path)?.unwrap_or(revision);
     let complete_after = since.max(log.trimmed_through).max(log.restored_at);
-    let mut page = Page::default();
-    page.through = cursor.after.max(complete_after);
+    let mut page = Page { through: cursor.after.max(complete_after), ..Page::default() };
     page.events.extend((cursor.after < complete_after).then_some(Event::Compacted(complete_after)));
     let rows = state.scan(&change_key(page.through.saturating_add(1)), &[key::CHANGE + 1], PAGE_ROWS_MAX)?;
     let mut bytes = 0;

@@ -130,7 +130,7 @@ impl<'a> Prep<'a> {
     }
 
     /// Executes a client's change. Pushes that must go out even though the request is refused (recalls) are
-    /// left in `self`: see [`Self::into_pushes`].
+    /// left in `self`.
     pub fn execute(&mut self, session: SessionId, op: &WriteOp) -> Result<MetaReply> {
         self.check_open(session)?;
         let reply = znode::execute_mounted(self, session, op)?;
@@ -249,11 +249,6 @@ impl<'a> Prep<'a> {
     /// Refuses what would make the state larger by more than `most` bytes.
     pub fn check_room(&self, most: i64) -> Result<()> {
         if self.draft.growth()? > most { Err(Errno::ENOSPC.into()) } else { Ok(()) }
-    }
-
-    /// What a refused request still has to tell others.
-    pub fn into_pushes(self) -> Vec<(SessionId, Push)> {
-        self.pushes
     }
 
     pub(super) fn load<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>> {

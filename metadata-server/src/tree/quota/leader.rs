@@ -136,8 +136,10 @@ fn report_totals(cx: &mut Context<'_>, session: SessionId, directory: InodeId) -
 }
 
 fn answer_capacity(cx: &mut Context<'_>, client: ClientId, inode: InodeId) -> Flow {
-    let mut capacity = Capacity::default();
-    capacity.space = Space { inodes: cx.replica.machine.inodes(), ..files::space_at(cx, inode) };
+    let mut capacity = Capacity {
+        space: Space { inodes: cx.replica.machine.inodes(), ..files::space_at(cx, inode) },
+        ..Capacity::default()
+    };
     if guard::is_in_scope(cx, client, |guard| guard.check(inode, 0))? {
         let found = allowances(&cx.replica.machine.committed(), inode);
         (capacity.bytes, capacity.inodes) = cx.replica.stored(found)?;

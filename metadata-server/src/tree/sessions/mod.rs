@@ -15,6 +15,5 @@ pub(crate) use leader::{
     end_session_and_note, expire_sessions, heartbeat, release_ended,
 };
 pub(crate) use prep::stale::{grace, has_claims, has_lock_waiters};
-pub(crate) use prep::{
-    end_session, go_on_ending, may_pin, open_session, opened_by_replies, pins, release_owned, release_pins,
-};
+pub use prep::{end_session, go_on_ending, open_session, opened_by_replies, pins, release_pins};
+pub(crate) use prep::{may_pin, release_owned};

@@ -61,10 +61,13 @@ impl Mirrored {
 pub(super) fn page(state: &dyn View, after: &[u8], now: i64) -> Result<Page<Mirror, Vec<u8>>> {
     let mut items = Vec::new();
     for (place, record) in Mirrored::list(state, after, LISTED_MAX)? {
-        let mut shown = Mirror::default();
-        (shown.place, shown.path) = (place, read::path(state, record.directory)?.unwrap_or_default());
-        (shown.succeeded, shown.late_after, shown.is_late) =
-            (record.succeeded, record.late_after, record.is_late(now));
+        let mut shown = Mirror {
+            place,
+            path: read::path(state, record.directory)?.unwrap_or_default(),
+            succeeded: record.succeeded,
+            late_after: record.late_after,
+            is_late: record.is_late(now),
+        };
         items.push(shown);
     }
     let next = items.get(LISTED_MAX - 1).map(|last| last.place.clone());

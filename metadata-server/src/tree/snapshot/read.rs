@@ -67,9 +67,12 @@ pub(super) fn list(state: &dyn View, after: u64) -> Result<Page<Snapshot, u64>> 
 pub(super) fn schedules(state: &dyn View, after: InodeId, now: i64) -> Result<Page<Schedule, InodeId>> {
     let mut items = Vec::new();
     for (directory, scheduled) in Scheduled::list(state, after, LISTED_MAX)? {
-        let mut shown = Schedule::default();
-        (shown.directory, shown.path) = (directory, last_path(state, directory)?);
-        (shown.missed, shown.keep) = (scheduled.missed(now), scheduled.keep);
+        let mut shown = Schedule {
+            directory,
+            path: last_path(state, directory)?,
+            missed: scheduled.missed(now),
+            keep: scheduled.keep,
+        };
         items.push(shown);
     }
     let next = items.get(LISTED_MAX - 1).map(|last| last.directory);
@@ -83,8 +86,7 @@ pub(super) fn overview(state: &dyn View, now: i64) -> Result<protocol::monitor::
     for (row, _) in state.scan(&[key::SNAPSHOTS_OF], &[key::SNAPSHOTS_OF + 1], OVERVIEW_MAX)? {
         let directory = InodeId(key::number_at(&row, 1).ok_or(Errno::EIO)?);
         if schedules.iter().all(|schedule| schedule.directory != directory) {
-            let mut none = Schedule::default();
-            none.directory = directory;
+            let mut none = Schedule { directory, ..Schedule::default() };
             schedules.push(none);
         }
     }
@@ -194,5 +196,5 @@ pub(super) fn describe(live: &dyn View, at: &At<'_>, id: InodeId) -> Result<Opti
     let link = first(key::LINK)?.first().and_then(|(row, _)| key::parse_link(row));
     let modified = inode.modified.max(inode.data_revision);
     let has_more = !first(key::XATTR)?.is_empty() || !description::of(live, at, &inode)?.is_empty();
-    Ok(Some(Described::new(inode.attr, modified, link, has_more)))
+    Ok(Some(Described { attr: inode.attr, modified, link, has_xattrs: has_more }))
 }

@@ -166,11 +166,14 @@ fn list_trash(cx: &mut Context<'_>, client: ClientId, asked: &List) -> Flow {
     }
     let ledger = Ledger::load(&cx.replica.machine.committed());
     let ledger = cx.replica.stored(ledger)?;
-    let mut survey = Survey::default();
-    survey.entries = entries.collect();
-    survey.hidden = hidden.into_iter().filter_map(|(_, origin)| origin).collect();
-    survey.size = trash_size(cx.replica).filter(|_| shows_size);
-    (survey.damaged, survey.expired, survey.next) = (damaged, ledger.expired, next);
+    let mut survey = Survey {
+        entries: entries.collect(),
+        hidden: hidden.into_iter().filter_map(|(_, origin)| origin).collect(),
+        size: trash_size(cx.replica).filter(|_| shows_size),
+        damaged,
+        expired: ledger.expired,
+        next,
+    };
     Ok(Next::Answer(call::Reply::Trash(Reply::Surveyed(survey))))
 }
 

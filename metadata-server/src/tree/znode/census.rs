@@ -11,8 +11,7 @@ const ROWS_MAX: usize = 65_536;
 /// The figures that the state has. The bytes lag by a moment, as all totals do.
 pub(super) fn census(state: &dyn View) -> Result<Census, StoreError> {
     let rows = |table: u8| state.scan(&[table], &[table + 1], ROWS_MAX);
-    let mut census = Census::default();
-    census.sessions = rows(key::ZNODE_SESSION)?.len() as u64;
+    let mut census = Census { sessions: rows(key::ZNODE_SESSION)?.len() as u64, ..Census::default() };
     let counts = rows(key::EPHEMERAL_COUNT)?;
     census.ephemerals = match counts.is_empty() {
         // A cluster of protocol version 23 does not count them.

@@ -1,7 +1,7 @@
 //! Clones, shutdowns, and servers that clients cannot reach.
 
 use super::*;
-use metadata_server::state::forecast::Forecast;
+use metadata_server::cluster::placement::forecast::Forecast;
 use protocol::fleet::{self, Shutdown};
 use protocol::health::Report;
 use protocol::lease::Parts;

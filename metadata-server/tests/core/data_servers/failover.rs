@@ -157,7 +157,11 @@ fn restart(farm: &mut Farm, id: u32, clean: bool) {
 
 /// The primary, server 2, asks for server 1. `None` if it is to ask again.
 fn is_reinstated(farm: &mut Farm, pg: protocol::PgId) -> Option<bool> {
-    let asked = protocol::failover::Reinstatement::new(pg, farm.map().pgs[&pg].version, DataServerId(1));
+    let asked = protocol::failover::Reinstatement {
+        pg,
+        version: farm.map().pgs[&pg].version,
+        server: DataServerId(1),
+    };
     for other in [farm.admin.connection, farm.servers[&3]] {
         assert!(matches!(farm.call(other, Request::Reinstate(asked)), Err(MetaError::Refused(_))));
     }
@@ -203,8 +207,11 @@ fn a_member_that_was_only_away_asks_for_itself_when_the_primary_is_lost() {
     for (clean, min_size) in [(true, 2), (false, 2), (true, 1)] {
         let (mut farm, pg) = taking_over_from_a_stalled_server();
         let ask = |farm: &mut Farm, from: u32| {
-            let asked =
-                protocol::failover::Reinstatement::new(pg, farm.map().pgs[&pg].version, DataServerId(1));
+            let asked = protocol::failover::Reinstatement {
+                pg,
+                version: farm.map().pgs[&pg].version,
+                server: DataServerId(1),
+            };
             farm.call(farm.servers[&from], Request::Reinstate(asked))
                 .ok()
                 .map(|reply| reply != Reply::NotReinstated(asked))

@@ -10,7 +10,7 @@ mod sessions;
 mod sizes;
 
 use super::*;
-use metadata_server::state::examine::examine;
+use metadata_server::tree::check::examine::examine;
 use protocol::call::{Reply, Request};
 use protocol::znode::forward::{self, Answer, Batch, Tag};
 use protocol::znode::{

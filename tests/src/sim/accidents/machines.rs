@@ -107,9 +107,11 @@ pub(super) fn back_up(world: &World) -> Result<Image, String> {
 /// Gives all metadata servers new directories. The clock may stand at the time of the backup, so that only the marks make
 /// the numbers new.
 pub(super) fn restore(world: &mut World, backup: &Image) -> Result<(), String> {
-    let mut succession = Succession::default();
-    succession.seen = stores(world).map(|(_, server)| server.mark()).fold(Mark::default(), Mark::max);
-    succession.reprieve_s = world.rng.pick(&[0, 30]);
+    let mut succession = Succession {
+        seen: stores(world).map(|(_, server)| server.mark()).fold(Mark::default(), Mark::max),
+        reprieve_s: world.rng.pick(&[0, 30]),
+        ..Succession::default()
+    };
     switch_off(world)?;
     let clocks = [backup.progress().time, world.servers[&PeerId(1)].moment(world.time).now.wall];
     let rows = succession.restore_rows((*backup.0).clone(), world.rng.pick(&clocks));

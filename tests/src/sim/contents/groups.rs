@@ -118,7 +118,7 @@ impl Groups {
                 let token = RequestToken(u64::from(from) << CALL_BITS | call);
                 if self.replicas.contains_key(&pg) {
                     return self.step(pg, |replica, cx| {
-                        replica.handle_versioned_request(cx, token, (request, versioning), payload, None)
+                        replica.handle_request(cx, token, (request, versioning), payload, None)
                     });
                 }
                 let response = Err(DataError::NotPrimary { version: 0 });

@@ -133,7 +133,14 @@ impl Daemon {
         let (host, mountpoint) = (meta.info.host.clone(), meta.info.mountpoint.clone());
         let mut commands = (commands, meta.clone());
         commands.1.info.mountpoint = "(command)".into();
-        let config = FsConfig { root: InodeId::ROOT, read_only: false, host, mountpoint };
+        let config = FsConfig {
+            root: InodeId::ROOT,
+            read_only: false,
+            host,
+            mountpoint,
+            relatime: false,
+            timeout: None,
+        };
         let (front_end, meta) = simulation::run_on(clock.clone(), || {
             let _contexts = (runtime.enter(), tasks.enter());
             let Some(kernel) = kernel else {

@@ -112,9 +112,11 @@ impl Host {
                 mountpoint: if self.is_library { "(library)" } else { "/mnt" }.to_owned(),
             },
         };
-        let mut cache = CacheOptions::default();
-        cache.mode = Some(if self.status.is_full { CacheMode::Full } else { CacheMode::Strict });
-        cache.errors = if self.status.continues { ErrorMode::Continue } else { ErrorMode::RemountRo };
+        let mut cache = CacheOptions {
+            mode: Some(if self.status.is_full { CacheMode::Full } else { CacheMode::Strict }),
+            errors: if self.status.continues { ErrorMode::Continue } else { ErrorMode::RemountRo },
+            ..CacheOptions::default()
+        };
         let notifier = (!self.is_library).then(|| Rc::new(Notifier(kernel.clone())) as _);
         let daemon = Daemon::start(clock, [endpoint.clone(), commands], notifier, config, &cache);
         daemon.client().into_iter().for_each(|client| _ = kernel.library.set(Library::new(client)));

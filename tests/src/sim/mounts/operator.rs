@@ -20,7 +20,7 @@ use crate::sim::console::Console;
 use crate::sim::world::World;
 
 fn in_trash(action: Action) -> Request {
-    Request::Trash(trash::Request::new(Default::default(), action))
+    Request::Trash(trash::Request { user: Default::default(), action })
 }
 
 /// `u::rwx,u:7:rwx,g::r-x,m::rwx,o::--x`

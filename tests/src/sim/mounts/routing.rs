@@ -269,7 +269,9 @@ impl World {
         let Peer::Data { actor, start } = link.peer else { return Ok(()) };
         let asked = match request.kind {
             channel_kind::DATA_CALLS => decode_header(&request.header),
-            form => decode_header(&request.header).map(|request| DataCall::new(request, form, None)),
+            form => {
+                decode_header(&request.header).map(|request| DataCall { request, form, versioning: None })
+            }
         };
         let DataCall { request: asked, form, versioning, .. } =
             asked.map_err(|error| format!("a mount's request does not decode: {error}"))?;
@@ -336,7 +338,7 @@ impl World {
 /// whose findings begin with the same encoding.
 fn live_survey(range: &[u8]) -> Result<Versioning, String> {
     let range = FileRange::decode(range).map_err(|error| format!("a mount's range is refused: {error}"))?;
-    Ok(Versioning::Survey(Box::new(Survey::new(range, u64::MAX, Question::Data))))
+    Ok(Versioning::Survey(Box::new(Survey { range, snapshot: u64::MAX, question: Question::Data })))
 }
 
 /// Whether an actor's number is that of a mount.

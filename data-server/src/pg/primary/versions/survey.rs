@@ -45,7 +45,8 @@ impl Primary {
                 objects.iter().map(|(object, _)| object.chunk).filter(|chunk| wanted.contains(chunk)),
             );
         }
-        let mut found = Findings::new(Stored::new(Vec::new(), range.bytes.end), Vec::new());
+        let mut found =
+            Findings { stored: Stored { spans: Vec::new(), until: range.bytes.end }, freed: Vec::new() };
         for (count, index) in chunks.into_iter().enumerate() {
             let (chunk, start) = (GroupObject { inode, chunk: index }, range.start_of(index));
             if count == CHUNKS_MAX || found.stored.spans.len() >= SPANS_MAX {
@@ -130,7 +131,12 @@ impl Primary {
         (chunk, manifest): (GroupObject, &Manifest),
         kept: &[u64],
     ) -> Judged<u64> {
-        let left = manifest.pruned(&Pruning::new(chunk.inode, kept.to_vec(), u64::MAX, Default::default()));
+        let left = manifest.pruned(&Pruning {
+            inode: chunk.inode,
+            snapshots: kept.to_vec(),
+            revision: u64::MAX,
+            fence: Default::default(),
+        });
         let mut freed = 0;
         for (stamp, version) in manifest.versions() {
             let staying = left.get(stamp).map(|left| left.saved.clone()).unwrap_or_default();

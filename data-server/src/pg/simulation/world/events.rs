@@ -148,7 +148,7 @@ impl World {
                 node.tokens.insert(token, (client, attempt));
                 let (body, payload, mask) = masks::widen(body, payload);
                 self.with(server, pg, |replica, cx| {
-                    replica.handle_versioned_request(cx, token, (body, versioning), payload, mask)
+                    replica.handle_request(cx, token, (body, versioning), payload, mask)
                 });
             }
             Event::Answer { client: snapshots::CLIENT, attempt, response, payload } => {

@@ -56,7 +56,7 @@ impl World {
         let (offset, crc) = (range.start as u32, crc32c(&payload));
         let body = DataRequest::Write { request, context, offset, crc };
         let token = RequestToken(u64::MAX - number);
-        self.with(primary, PG, |replica, cx| replica.handle_request(cx, token, body, payload));
+        self.with(primary, PG, |replica, cx| replica.handle_request(cx, token, (body, None), payload, None));
     }
 
     /// What a server says at once to a read of the first bytes that names no fence.
@@ -86,7 +86,9 @@ impl World {
             lease: false,
         };
         self.said = None;
-        self.with(server, PG, |replica, cx| replica.handle_request(cx, ASKED_HERE, body, Bytes::new()));
+        self.with(server, PG, |replica, cx| {
+            replica.handle_request(cx, ASKED_HERE, (body, None), Bytes::new(), None)
+        });
         self.said.take().unwrap_or(Err(DataError::Overloaded))
     }
 
@@ -103,7 +105,9 @@ impl World {
     ) -> Option<DataResponse> {
         let body = DataRequest::Sync { pgs: Vec::new(), written: vec![vec![written]] };
         self.said = None;
-        self.with(server, PG, |replica, cx| replica.handle_request(cx, ASKED_HERE, body, Bytes::new()));
+        self.with(server, PG, |replica, cx| {
+            replica.handle_request(cx, ASKED_HERE, (body, None), Bytes::new(), None)
+        });
         self.said.take()
     }
 
@@ -130,7 +134,7 @@ impl World {
         self.said = None;
         let request = (body, stamp.map(Versioning::Stamp));
         self.with(primary, PG, |replica, cx| {
-            replica.handle_versioned_request(cx, ASKED_HERE, request, Bytes::new(), None)
+            replica.handle_request(cx, ASKED_HERE, request, Bytes::new(), None)
         });
     }
 

@@ -88,7 +88,7 @@ fn tickets_are_void_once_they_are_given_back_or_refused() {
 
 #[test]
 fn work_below_a_quota_ends_with_the_allowance() {
-    let mut behind = with_terms(Some(Amount::new(100, 1)));
+    let mut behind = with_terms(Some(Amount { bytes: 100, inodes: 1 }));
     let file = behind.made(DIRECTORY, "f", FileKind::File);
     assert_eq!(behind.try_at(NOW, &make(DIRECTORY, "g", FileKind::File)), Err(Verdict::Asked(2)));
     assert_eq!(behind.may_buffer(NOW, file, true, |size| (size, 101)), Err(Verdict::Synchronous));

@@ -362,6 +362,8 @@ mod tests {
             read_only: false,
             host: "h".to_owned(),
             mountpoint: "/mnt".to_owned(),
+            relatime: false,
+            timeout: None,
         };
         let fs = ZabFs::new(setup.client.meta().clone(), setup.client.clone(), config, Default::default());
         let open = open_held(&fs.engine, chunk_view(FILE, 100_000, 100_000));

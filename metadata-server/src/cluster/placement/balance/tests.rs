@@ -1,4 +1,5 @@
-use crate::cluster::placement::planner::{PlanInput, Positions, plan};
+use crate::cluster::placement::planner::tests::plan;
+use crate::cluster::placement::planner::{PlanInput, Positions};
 use protocol::map::{DataServerInfo, PgConfig};
 use protocol::{SessionId, StoreUuid};
 use std::collections::{BTreeMap, BTreeSet};
@@ -358,4 +359,8 @@ proptest! {
             }
         }
     }
+}
+
+fn propose(map: &ClusterMap, crush: &CrushMap, moves_max: usize) -> Proposal {
+    super::propose(map, crush, moves_max, &Placements::default())
 }

@@ -492,3 +492,9 @@ fn a_copy_without_a_successor_is_not_given_up() {
     world.copies();
     assert!(world.map.pgs.values().all(|c| c.in_sync.len() == 3 && c.member(DataServerId(2)).is_none()));
 }
+
+pub(in crate::cluster::placement) fn plan(input: &PlanInput<'_>) -> Plan {
+    let none = &BTreeSet::new();
+    let sick = Sick { unresponsive: none, slow: none, unreachable: &BTreeSet::new() };
+    plan_slice(input, sick, &mut Placements::default(), None, |_| false).plan
+}

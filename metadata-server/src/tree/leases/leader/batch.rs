@@ -191,11 +191,14 @@ pub(super) fn describe_outcome(
     session: SessionId,
     outcome: Outcome,
 ) -> Result<Batched> {
-    let mut batched = Batched::default();
-    batched.stamp = grantee(cx, session)?.stamp;
-    batched.now = cx.replica.machine.time(cx.now.wall);
-    batched.must_stop = cx.replica.room.is_short();
-    (batched.digest, batched.numbers) = (outcome.digest, outcome.numbers);
+    let mut batched = Batched {
+        stamp: grantee(cx, session)?.stamp,
+        now: cx.replica.machine.time(cx.now.wall),
+        must_stop: cx.replica.room.is_short(),
+        digest: outcome.digest,
+        numbers: outcome.numbers,
+        ..Batched::default()
+    };
     let (state, mut bytes) = (cx.replica.machine.committed(), 0);
     for Granted { inode: id, covers_names, is_named } in outcome.granted {
         cx.leases.contention.note_grant(id);

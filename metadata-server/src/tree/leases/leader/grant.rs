@@ -88,7 +88,7 @@ fn renew_leases(cx: &mut Context<'_>, client: ClientId, low_water: u64) -> Flow 
     let (horizon, table) = (horizon_of(cx, session), &mut cx.leases.table);
     let recalled = table.renew(session, horizon).ok_or(MetaError::NotAttached)?;
     let limit = table.share(cx.leases_max) as u32;
-    Ok(Next::Answer(Reply::Renewed(Renewed::new(reply, recalled, limit))))
+    Ok(Next::Answer(Reply::Renewed(Renewed { session: reply, recalled, limit })))
 }
 
 pub(crate) fn release_leases(cx: &mut Context<'_>, client: ClientId, release: &Release) -> Flow {
@@ -229,8 +229,7 @@ fn read_items(
     ticket: Option<QueueTicket>,
 ) -> Result<Fetched, ReadError> {
     let to = grantee(cx, session)?;
-    let mut fetched = Fetched::default();
-    fetched.stamp = to.stamp;
+    let mut fetched = Fetched { stamp: to.stamp, ..Fetched::default() };
     let inode = |cx: &Context<'_>, id| read::inode(&cx.replica.machine.committed(), id);
     match fetch {
         Fetch::Attributes(id) => {
@@ -336,10 +335,11 @@ fn add_view(cx: &Context<'_>, item: &mut Item, inode: &Inode) -> Result<usize, S
 pub(super) fn grantee(cx: &mut Context<'_>, session: SessionId) -> Result<Grantee, StoreError> {
     let number = cx.leases.table.next_number(session);
     let state = cx.replica.machine.committed();
-    let mut stamp = Stamp::default();
-    stamp.number = number.unwrap_or(0);
-    stamp.fence = load(&state, &key::system("fence"))?.unwrap_or_default();
-    stamp.map_epoch = cx.replica.machine.map().epoch;
+    let mut stamp = Stamp {
+        number: number.unwrap_or(0),
+        fence: load(&state, &key::system("fence"))?.unwrap_or_default(),
+        map_epoch: cx.replica.machine.map().epoch,
+    };
     // Where clocks are not trusted the leader has no lease either. Pages are cached with or without one.
     let parts = if cx.quorum.lease_valid() { Parts::ALL } else { Parts::PAGES };
     Ok(Grantee { session, stamp, parts: parts.only_if(number.is_some()) })
@@ -438,8 +438,7 @@ fn lease_update(
     if to.parts == Parts::NONE {
         return Ok(None);
     }
-    let mut update = Update::default();
-    update.stamp = to.stamp;
+    let mut update = Update { stamp: to.stamp, ..Update::default() };
     for id in effects.inodes.into_keys() {
         let table = &cx.leases.table;
         let is_held = |id| table.held(id, session) != Parts::NONE;
@@ -449,7 +448,7 @@ fn lease_update(
             continue;
         }
         let Some(inode) = load::<Inode>(&cx.replica.machine.committed(), &key::inode(id))? else {
-            release_leases_on(cx, session, Recall::new(id, Parts::ALL, to.stamp.number));
+            release_leases_on(cx, session, Recall { inode: id, parts: Parts::ALL, number: to.stamp.number });
             update.removed.push(id);
             continue;
         };

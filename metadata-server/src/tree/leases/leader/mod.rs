@@ -13,7 +13,6 @@
 //! | `subtree` | recalling what is deferred below a directory |
 //! | `write`, `deferred` | the operations that change a write lease, and that commit a batch |
 //! | `deadlines`, `scarcity` | evicting mounts that keep others waiting; pools that are too full for deferred work |
-//! | `timed` | the leases of 0.1.0, for library users only |
 //!
 //! Invariant: no transaction is proposed that invalidates another session's read lease, unless that lease was released
 //! or its holder's horizon has passed.
@@ -31,7 +30,6 @@ pub(super) mod scarcity;
 pub(super) mod subtree;
 mod table;
 mod terms;
-mod timed;
 mod withholding;
 pub(super) mod write;
 
@@ -46,7 +44,6 @@ use scarcity::Scarcity;
 use std::collections::VecDeque;
 use subtree::Paused;
 use table::Table;
-use timed::Timed;
 use zab::Zxid;
 
 /// Read leases of all sessions together, unless the server is told otherwise. Each takes about 80 bytes.
@@ -57,7 +54,7 @@ const HOLD_BACK: InodeId = InodeId(0);
 
 /// See the module. Times are milliseconds of the leader's clock.
 #[derive(Debug, Default)]
-pub struct Leases {
+pub(crate) struct Leases {
     table: Table,
     queues: Queues,
     contention: Contention,
@@ -66,7 +63,6 @@ pub struct Leases {
     /// No write-behind lease is granted before.
     write_behind_from: u64,
     paused: Paused,
-    timed: Timed,
     recalls: Recalls,
     scarcity: Scarcity,
     /// Sessions whose waiters were woken during the event at hand.
@@ -84,19 +80,7 @@ impl Leases {
         let clients = clocks.iter().filter(|(_, clock)| clock.session.kind == SessionKind::Client);
         let horizon = |clock: &Clock| now + HORIZON_MS.min(clock.session.timeout_ms.into());
         let table = Table::inheriting(clients.map(|(id, clock)| (*id, horizon(clock))));
-        let timed = Timed::new(now, table.unknown(now, None).is_some());
-        Self { table, timed, ..Self::default() }
-    }
-
-    /// Grants a lease of [`LEASE_MS`](protocol::meta::LEASE_MS) on all of these inodes, or none. Only
-    /// [`are_in_the_way`](Self::are_in_the_way) heeds it.
-    pub fn grant(&mut self, now: u64, session: SessionId, inodes: &[InodeId]) -> bool {
-        self.timed.grant(now, session, inodes)
-    }
-
-    /// Whether a change of these inodes has to wait for such leases of other sessions. If not, it counts as made.
-    pub fn are_in_the_way(&mut self, now: u64, session: SessionId, changed: &[InodeId]) -> bool {
-        self.timed.are_in_the_way(now, session, changed)
+        Self { table, ..Self::default() }
     }
 
     /// The session relies on no read lease, and no call waits yet.

@@ -42,7 +42,7 @@ pub(super) struct Queues {
 
 impl Queues {
     fn of(&self, inode: InodeId) -> impl Iterator<Item = (QueueTicket, Waiter)> {
-        let range = QueueTicket::new(inode, 0)..=QueueTicket::new(inode, u64::MAX);
+        let range = QueueTicket { inode, number: 0 }..=QueueTicket { inode, number: u64::MAX };
         self.waiters.range(range).map(|(ticket, waiter)| (*ticket, *waiter))
     }
 
@@ -72,7 +72,7 @@ impl Queues {
             self.leave(now, session, ticket);
             self.tickets += 1;
         }
-        let ticket = kept.unwrap_or(QueueTicket::new(inode, self.tickets));
+        let ticket = kept.unwrap_or(QueueTicket { inode, number: self.tickets });
         (self.waiters.len() < WAITERS_MAX).then(|| {
             self.waiters.insert(ticket, Waiter { session, obstacle, deadline: None });
             ticket

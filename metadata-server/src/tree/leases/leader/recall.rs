@@ -185,7 +185,7 @@ pub(crate) fn queue_or_leave(
     }
     send_retries(cx);
     let client = cx.replica.clocks.get(&holder).map(|clock| clock.session.info.clone());
-    Some(Reply::Queued(Queued::new(ticket?, holder, client.unwrap_or_default())))
+    Some(Reply::Queued(Queued { ticket: ticket?, session: holder, client: client.unwrap_or_default() }))
 }
 
 /// A read of committed state waits for a write lease whose end may be proposed already.

@@ -187,7 +187,7 @@ impl Table {
             self.deadlines.insert((holder.horizon, inode));
             holder.number += 1;
             holder.recalled = holder.number;
-            Recall::new(inode, recalled, holder.number)
+            Recall { inode, parts: recalled, number: holder.number }
         })
     }
 
@@ -282,9 +282,9 @@ mod tests {
         let mut table = table();
         let (_, first) = grant(&mut table, FILE, Parts::BODY);
         let (_, second) = grant(&mut table, FILE, Parts::BODY);
-        table.release(ONE, Recall::new(FILE, BOTH, first));
+        table.release(ONE, Recall { inode: FILE, parts: BOTH, number: first });
         assert_eq!(table.holders(FILE, BOTH, None), [ONE]);
-        table.release(ONE, Recall::new(FILE, BOTH, second));
+        table.release(ONE, Recall { inode: FILE, parts: BOTH, number: second });
         assert_eq!((table.holders(FILE, BOTH, None), table.count(ONE)), (vec![], 0));
     }
 
@@ -295,7 +295,11 @@ mod tests {
         grant(&mut table, FILE, Parts::BODY);
         let recall = table.recall(FILE, ONE, Parts::CONTENTS).expect("it is new");
         assert_eq!(grant(&mut table, FILE, BOTH).0, Parts::NAME);
-        assert_eq!(table.release(ONE, Recall::new(FILE, BOTH, granted)), Parts::NONE, "it predates a grant");
+        assert_eq!(
+            table.release(ONE, Recall { inode: FILE, parts: BOTH, number: granted }),
+            Parts::NONE,
+            "it predates a grant"
+        );
         assert_eq!(table.release(ONE, recall), Parts::CONTENTS);
         assert_eq!(table.held(FILE, ONE), Parts::NAME);
     }

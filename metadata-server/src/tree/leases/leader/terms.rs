@@ -69,12 +69,13 @@ pub(super) fn describe_terms(
     if let Some(right) = right.filter(|right| may_stage(cx, right.pool)) {
         let reserved = load::<Reserved>(&state, &key::reserved(session))?.unwrap_or_default();
         let numbers = reserved.unused().take_while(|number| *number < right.below);
-        let mut staging = Staging::default();
-        staging.chunk_size = right.chunk_size;
-        staging.tickets = numbers
-            .filter(|number| wanted.contains(number))
-            .map(|number| (InodeId(number), Ticket::default()))
-            .collect();
+        let mut staging = Staging {
+            chunk_size: right.chunk_size,
+            tickets: numbers
+                .filter(|number| wanted.contains(number))
+                .map(|number| (InodeId(number), Ticket::default()))
+                .collect(),
+        };
         terms.staging = Some(staging);
     }
     Ok(terms)

@@ -107,8 +107,10 @@ fn answer_lease(cx: &mut Context<'_>, sender: Sender, inode: InodeId, effects: O
 
 fn write_grant(cx: &Context<'_>, session: SessionId, id: InodeId) -> Result<WriteGrant, StoreError> {
     let state = cx.replica.machine.committed();
-    let mut grant = WriteGrant::default();
-    grant.fence = load(&state, &key::system("fence"))?.unwrap_or_default();
+    let mut grant = WriteGrant {
+        fence: load(&state, &key::system("fence"))?.unwrap_or_default(),
+        ..WriteGrant::default()
+    };
     if let Some(inode) = load::<Inode>(&state, &key::inode(id))? {
         grant.mode = write_mode(&state, &inode, session)?;
         grant.reach = if grant.mode == WriteMode::Exclusive { inode.reach } else { 0 };

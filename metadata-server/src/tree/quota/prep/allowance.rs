@@ -16,10 +16,10 @@ use protocol::{InodeId, SessionId};
 use serde::{Deserialize, Serialize};
 
 /// An allowance is at most this, and at most a [`SHARE`]th of the room that nobody else has.
-const MOST: Amount = Amount::new(128 << 20, 8192);
+const MOST: Amount = Amount { bytes: 128 << 20, inodes: 8192 };
 const SHARE: u64 = 4;
 /// A smaller one is not granted.
-const LEAST: Amount = Amount::new(4096, 1);
+const LEAST: Amount = Amount { bytes: 4096, inodes: 1 };
 
 /// Sessions that one attempt of a change recalls. The next attempt finds the others.
 const RECALLED_MAX: usize = 1024;
@@ -56,7 +56,7 @@ pub(crate) fn allowances_of(
 /// What a gain adds, without what it frees.
 fn growth(gain: Usage) -> Amount {
     let clamp = |count: i128| u64::try_from(count.max(0)).unwrap_or(u64::MAX);
-    Amount::new(clamp(gain.charged()), clamp(gain.inodes()))
+    Amount { bytes: clamp(gain.charged()), inodes: clamp(gain.inodes()) }
 }
 
 /// The sum of the allowances below a quota.
@@ -135,7 +135,8 @@ fn share(prep: &Prep<'_>, own: &AllowanceRow) -> Result<Amount> {
         let Some(Quota { limits, used }) = row(&prep.draft, &key::quota(*directory))? else {
             return Ok(Amount::ZERO);
         };
-        let limits = Amount::new(limits.bytes.unwrap_or(u64::MAX), limits.inodes.unwrap_or(u64::MAX));
+        let limits =
+            Amount { bytes: limits.bytes.unwrap_or(u64::MAX), inodes: limits.inodes.unwrap_or(u64::MAX) };
         let used = growth(used + gains.get(directory).copied().unwrap_or_default());
         let room = limits.minus(used).minus(allowed(prep, *directory)?.minus(own.amount));
         share = share.zip(room, |share, room| share.min(room / SHARE));

@@ -19,7 +19,7 @@ const RELEASE_ROWS_MAX: usize = 2048;
 const FILLS_MAX: usize = 64;
 
 /// Opens a session.
-pub(crate) fn open_session(prep: &mut Prep<'_>, new: NewSession) -> Result<SessionId> {
+pub fn open_session(prep: &mut Prep<'_>, new: NewSession) -> Result<SessionId> {
     let mut counters = prep.counters()?;
     let id = SessionId(counters.next_session);
     counters.next_session += 1;
@@ -38,7 +38,7 @@ pub(crate) fn open_session(prep: &mut Prep<'_>, new: NewSession) -> Result<Sessi
 
 /// Ends a session. `fenced`: it did not end in peace, so nothing that it sent may take effect any more. What
 /// it owned and does not fit into this transaction is released by [`go_on_ending`].
-pub(crate) fn end_session(prep: &mut Prep<'_>, id: SessionId, fenced: bool) -> Result<()> {
+pub fn end_session(prep: &mut Prep<'_>, id: SessionId, fenced: bool) -> Result<()> {
     let session: Session = prep.load(&key::session(id))?.ok_or(MetaError::SessionExpired)?;
     // An interrupted restore may have writes under way.
     let leases = [0, u64::MAX].map(|inode| key::owned_hold(id, InodeId(inode)));
@@ -75,7 +75,7 @@ pub(crate) fn end_session(prep: &mut Prep<'_>, id: SessionId, fenced: bool) -> R
 }
 
 /// Releases more of what an ended session owned, until nothing is left and [`key::ENDING`] forgets it.
-pub(crate) fn go_on_ending(prep: &mut Prep<'_>, id: SessionId) -> Result<()> {
+pub fn go_on_ending(prep: &mut Prep<'_>, id: SessionId) -> Result<()> {
     if let Some(from) = prep.draft.get(&key::ending(id))? {
         match release_slice(prep, id, &from)? {
             Some(next) => prep.draft.put(key::ending(id), next),
@@ -126,7 +126,7 @@ pub(crate) fn release_owned(prep: &mut Prep<'_>, id: SessionId) -> Result<bool> 
 
 /// Releases the pins that a session turned out not to need: at least one, and as many as fit into one transaction, so ask
 /// again.
-pub(crate) fn release_pins(
+pub fn release_pins(
     prep: &mut Prep<'_>,
     id: SessionId,
     inodes: impl IntoIterator<Item = InodeId>,
@@ -141,7 +141,7 @@ pub(crate) fn release_pins(
 }
 
 /// The first `limit` inodes that a session pins.
-pub(crate) fn pins(prep: &Prep<'_>, id: SessionId, limit: usize) -> Result<Vec<InodeId>> {
+pub fn pins(prep: &Prep<'_>, id: SessionId, limit: usize) -> Result<Vec<InodeId>> {
     let mut prefix = key::prefix1(key::OWNED, id.0);
     prefix.push(key::OWNED_PIN);
     let keys = prep.draft.scan(&prefix, &key::prefix_end(&prefix), limit)?;
@@ -149,7 +149,7 @@ pub(crate) fn pins(prep: &Prep<'_>, id: SessionId, limit: usize) -> Result<Vec<I
 }
 
 /// The inodes that stored replies opened for a session, by sequence.
-pub(crate) fn opened_by_replies(prep: &Prep<'_>, id: SessionId) -> Result<Vec<(u64, InodeId)>> {
+pub fn opened_by_replies(prep: &Prep<'_>, id: SessionId) -> Result<Vec<(u64, InodeId)>> {
     let prefix = key::prefix1(key::REPLY, id.0);
     let mut opened = Vec::new();
     for (reply, _) in prep.draft.scan(&prefix, &key::prefix_end(&prefix), usize::MAX)? {

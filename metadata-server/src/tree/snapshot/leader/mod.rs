@@ -194,7 +194,11 @@ fn syncs(
     }
     let call = |((server, address), pgs): (_, Vec<Extent>)| {
         let sync = DataRequest::Sync { written: vec![Vec::new(); pgs.len()], pgs };
-        (server, address, DataCall::new(sync, channel_kind::DATA, Some(versioning.clone())))
+        (
+            server,
+            address,
+            DataCall { request: sync, form: channel_kind::DATA, versioning: Some(versioning.clone()) },
+        )
     };
     Ok(by_primary.into_iter().map(call).collect())
 }

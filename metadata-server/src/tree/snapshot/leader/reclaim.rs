@@ -54,7 +54,10 @@ fn work(state: &dyn View, coverage: &Coverage<'_>, id: InodeId, revision: u64) -
     }
     let (snapshots, fence) =
         (coverage.snapshots(id)?.into_keys().collect(), load(state, &key::system("fence"))?);
-    Ok(Work::Prune(Box::new(inode), Pruning::new(id, snapshots, revision, fence.unwrap_or_default())))
+    Ok(Work::Prune(
+        Box::new(inode),
+        Pruning { inode: id, snapshots, revision, fence: fence.unwrap_or_default() },
+    ))
 }
 
 impl Snapshots {

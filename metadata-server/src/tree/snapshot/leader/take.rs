@@ -241,7 +241,7 @@ impl Snapshots {
         number: u64,
         result: &Result<(), TrimFailed>,
     ) {
-        let failure = result.as_ref().err().map(|failure| &failure.why);
+        let failure = result.as_ref().err();
         if self.taking.barriers.handle_ended(cx.now.ms, number, failure) {
             _ = self.advance_barriers(cx);
         }

@@ -30,7 +30,6 @@ const LIGHT_MAX: usize = 64;
 /// A server has forwarded far more requests than it may have outstanding.
 #[derive(Debug, thiserror::Error)]
 #[error("too many forwarded ZooKeeper requests wait at the leader")]
-#[non_exhaustive]
 pub struct Overrun;
 
 impl Znodes {

@@ -51,11 +51,11 @@ impl Host for ZnodeHost<'_> {
     }
 
     fn terms(&self) -> Terms {
-        let mut terms = Terms::default();
-        terms.request_bytes_max = self.replica.machine.buffer_bytes() - 1;
-        terms.has_renewals = self.replica.machine.cluster_version() >= FULL_ZOOKEEPER;
-        terms.page_names = Some(self.page_names());
-        terms
+        Terms {
+            request_bytes_max: self.replica.machine.buffer_bytes() - 1,
+            has_renewals: self.replica.machine.cluster_version() >= FULL_ZOOKEEPER,
+            page_names: Some(self.page_names()),
+        }
     }
 
     fn is_closed(&self, path: &str) -> bool {

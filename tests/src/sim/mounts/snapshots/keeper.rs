@@ -234,7 +234,7 @@ async fn mirror_once(process: &Process, album: &Album) -> anyhow::Result<()> {
     // Without its base it starts over.
     let Some((from, to)) = pair else { return Ok(()) };
     album.target.replace(Some(target));
-    let transfer = Transfer::new(from.as_deref().map(label), label(&to));
+    let transfer = Transfer { from: from.as_deref().map(label), to: label(&to) };
     let (is_repair, opened) = (env.chance(200), path.clone());
     let (ids, directory) =
         ((from.as_ref().map(|from| from.snapshot.id), to.snapshot.id), to.snapshot.directory);

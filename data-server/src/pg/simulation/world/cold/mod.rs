@@ -72,9 +72,13 @@ pub(in crate::pg::simulation) fn policy(
     per_domain: u8,
     is_compressed: bool,
 ) -> Option<Policy> {
-    let mut policy = Policy::default();
-    policy.erasure = erasure.map(|(k, m)| Code::new(k, m));
-    (policy.per_domain, policy.is_compressed, policy.after_s) = (per_domain, is_compressed, 0);
+    let mut policy = Policy {
+        erasure: erasure.map(|(k, m)| Code::new(k, m)),
+        per_domain,
+        is_compressed,
+        after_s: 0,
+        ..Policy::default()
+    };
     Some(policy)
 }
 

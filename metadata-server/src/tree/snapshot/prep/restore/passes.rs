@@ -126,7 +126,7 @@ impl Visit<'_, '_> {
             return Ok(());
         }
         let (live, name) = (&self.editor.prep.draft, &self.slot.name);
-        let amount = |inode: &Inode| Amount::new(Usage::of(inode).totals().bytes, 1);
+        let amount = |inode: &Inode| Amount { bytes: Usage::of(inode).totals().bytes, inodes: 1 };
         let is_here = |link: &(InodeId, _)| (Some(link.0), &link.1) == (self.cursor.source, name);
         if let Some(source) = source
             && (!has_other_names(source)
