@@ -2,7 +2,7 @@
 
 use clap::builder::StyledStr;
 use clap::{Command, Subcommand as _};
-use protocol::transport::PROTOCOL_VERSION;
+use protocol::version::NEWEST;
 use std::fmt::Write as _;
 use std::sync::LazyLock;
 
@@ -45,7 +45,7 @@ pub(crate) fn session_name() -> String {
 }
 
 fn version(commit: &str) -> String {
-    let release = format!("{} (protocol {PROTOCOL_VERSION})", env!("CARGO_PKG_VERSION"));
+    let release = format!("{} (protocol {NEWEST})", env!("CARGO_PKG_VERSION"));
     if commit.is_empty() { release } else { format!("{release} commit {commit}") }
 }
 
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn the_version_names_a_commit_only_if_it_is_known() {
-        assert!(version("").ends_with(&format!("(protocol {PROTOCOL_VERSION})")));
+        assert!(version("").ends_with(&format!("(protocol {NEWEST})")));
         assert_eq!(version("dd5ae17"), version("") + " commit dd5ae17");
     }
 }

@@ -52,7 +52,7 @@ pub struct Deferred {
     pub created: Option<InodeId>,
 }
 
-/// A synchronous change of a name that follows a batch in its transaction. Since [`TAILS`](crate::version::TAILS).
+/// A synchronous change of a name that follows a batch in its transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tail {
     /// A change for which [`changes_names`] holds. It must hold for none in the batch.

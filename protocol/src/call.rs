@@ -11,7 +11,6 @@ use crate::meta::{ClientInfo, MetaError, MetaReply, MetaRequest, Push, WriteOp};
 use crate::object;
 use crate::precondition::Precondition;
 use crate::qualifier::Qualifier;
-use crate::version::{PRECONDITIONS, TAILS};
 use crate::znode::{self, export};
 use serde::{Deserialize, Serialize};
 
@@ -38,37 +37,6 @@ impl Call {
         Self { qualifier, ..self }
     }
 
-    /// The call without the refinements that a connection of this version cannot carry; `None` if it has none.
-    pub fn reduced_to(&self, version: u16) -> Option<Self> {
-        let fits = |qualifier: &Qualifier| qualifier.since() <= version;
-        let qualifier = self.qualifier.filter(fits).or_else(|| self.qualifier?.plain().filter(fits));
-        let request = match &self.request {
-            Request::ExtendedBatch { sequence, low_water, batch, .. } if version < crate::version::TERMS => {
-                Request::Batch { sequence: *sequence, low_water: *low_water, batch: batch.clone() }
-            }
-            &Request::BatchWithTail { sequence, low_water, ref batch, ref extras, .. } if version < TAILS => {
-                let (batch, extras) = (batch.clone(), extras.clone());
-                let alone =
-                    Self::new(Request::ExtendedBatch { sequence, low_water, batch, extras }, self.ticket);
-                return alone.reduced_to(version).or(Some(alone));
-            }
-            &Request::ConditionalWrite { sequence, low_water, ref op, .. } if version < PRECONDITIONS => {
-                Request::Meta(MetaRequest::Write { sequence, low_water, op: op.clone() })
-            }
-            &Request::Coordinate {
-                sequence,
-                low_water,
-                op: coordination::Op::ReplacePermissions { ref subject, new, .. },
-            } if version < PRECONDITIONS => Request::Coordinate {
-                sequence,
-                low_water,
-                op: coordination::Op::SetPermissions(subject.clone(), new),
-            },
-            _ if qualifier == self.qualifier => return None,
-            request => request.clone(),
-        };
-        Some(Self { request, ticket: self.ticket, qualifier })
-    }
 }
 
 impl From<Request> for Call {
@@ -160,13 +128,13 @@ pub enum Request {
     Quota(crate::quota::Request),
     /// → [`Reply::Trash`] or [`Reply::Queued`]
     Trash(crate::trash::Request),
-    /// A data server's heartbeat without a report; since [`PRIMARY_LEASES`](crate::version::PRIMARY_LEASES) →
+    /// A data server's heartbeat without a report →
     /// [`Reply::PrimaryLease`]
     RenewPrimaryLease,
-    /// The session is a mount's. It may be repeated. Since [`STALE_SESSIONS`](crate::version::STALE_SESSIONS) →
+    /// The session is a mount's. It may be repeated →
     /// [`Reply::Announced`]
     Announce(crate::presence::Presence),
-    /// [`Self::Batch`] with extras. Since [`TERMS`](crate::version::TERMS) → [`Reply::BatchedWithTerms`], or as there before the
+    /// [`Self::Batch`] with extras → [`Reply::BatchedWithTerms`], or as there before the
     /// cluster's upgrade is finished
     ExtendedBatch {
         /// As there.
@@ -178,14 +146,13 @@ pub enum Request {
         /// The extras.
         extras: crate::terms::Extras,
     },
-    /// Since [`HEALTH`](crate::version::HEALTH) → [`MetaReply::Done`]
+    /// → [`MetaReply::Done`]
     Report(crate::health::Report),
-    /// From now on this connection gets [`Notice::MapChange`] instead of [`Push::Map`]. Since
-    /// [`MAP_CHANGES`](crate::version::MAP_CHANGES) → [`MetaReply::Done`]
+    /// From now on this connection gets [`Notice::MapChange`] instead of [`Push::Map`] → [`MetaReply::Done`]
     PreferMapChanges,
-    /// Since [`SNAPSHOTS`](crate::version::SNAPSHOTS) → [`Reply::Snapshot`]
+    /// → [`Reply::Snapshot`]
     Snapshot(crate::snapshot::Request),
-    /// A change of objects, exactly once. Since [`OBJECTS`](crate::version::OBJECTS) → [`Reply::ObjectsChanged`] or
+    /// A change of objects, exactly once → [`Reply::ObjectsChanged`] or
     /// [`Reply::Queued`]
     ChangeObjects {
         /// As in [`MetaRequest::Write`], and from the same series.
@@ -197,11 +164,11 @@ pub enum Request {
         /// The change.
         op: object::Op,
     },
-    /// Since [`OBJECTS`](crate::version::OBJECTS) → [`Reply::ObjectsRead`] or [`Reply::Queued`]
+    /// → [`Reply::ObjectsRead`] or [`Reply::Queued`]
     ReadObjects(object::Context, object::Read),
-    /// Since [`OBJECTS`](crate::version::OBJECTS) → [`Reply::AccessKeys`]
+    /// → [`Reply::AccessKeys`]
     AccessKeys(object::KeyRequest),
-    /// Since [`ABSENT_MEMBERS`](crate::version::ABSENT_MEMBERS) → [`MetaReply::Done`] or [`Reply::NotReinstated`]. After an
+    /// → [`MetaReply::Done`] or [`Reply::NotReinstated`]. After an
     /// error it may succeed later.
     Reinstate(crate::failover::Reinstatement),
     /// A [`MetaRequest::Write`] that fails with `EAGAIN` if it would succeed, but a precondition is not met. Since
@@ -216,10 +183,10 @@ pub enum Request {
         /// At most [`PRECONDITIONS_MAX`](crate::precondition::PRECONDITIONS_MAX).
         preconditions: Vec<Precondition>,
     },
-    /// The newest metadata that the sender has seen. It needs no session. Since [`ACCIDENTS`](crate::version::ACCIDENTS) →
+    /// The newest metadata that the sender has seen. It needs no session →
     /// [`Reply::History`]
     History(crate::history::Mark),
-    /// It needs no session. Since [`ACCIDENTS`](crate::version::ACCIDENTS) → [`MetaReply::Done`]
+    /// It needs no session → [`MetaReply::Done`]
     Testify(crate::history::store::Testimony),
     /// [`Self::ExtendedBatch`] and a tail in one transaction. It is never queued, and after an error neither has taken effect.
     /// Since [`TAILS`] → [`Reply::BatchedWithTail`]. Before the cluster's upgrade is finished, the tail is ignored.

@@ -1,5 +1,5 @@
 //! The claim of an NBD server on an image. It outlives the server's session, so the server can learn whether another client
-//! has locked or written the file since. Since [`GATEWAYS`](crate::version::GATEWAYS).
+//! has locked or written the file since.
 
 use serde::{Deserialize, Serialize};
 

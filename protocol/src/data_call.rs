@@ -1,4 +1,4 @@
-//! The extensible protocol to data servers, since [`SNAPSHOTS`](crate::version::SNAPSHOTS).
+//! The extensible protocol to data servers.
 //!
 //! [`data`](crate::data)'s types are closed, so whatever is new travels beside one of its requests, on a channel of kind
 //! [`DATA_CALLS`](crate::channel_kind::DATA_CALLS). The answer is a [`DataResponse`](crate::data::DataResponse).
@@ -43,28 +43,18 @@ pub enum Versioning {
     Prune(Pruning),
     /// A list, of which only the group counts, is answered with [`Findings`]. They must be confirmed like a read.
     Survey(Box<Survey>),
-    /// A zeroing writes the chunk's own bytes of a snapshot instead, since [`SAFE_BACKUPS`](crate::version::SAFE_BACKUPS). It
+    /// A zeroing writes the chunk's own bytes of a snapshot instead. It
     /// must be confirmed like a read.
     Revert(Box<Revert>),
-    /// A read may be answered with a [referral](crate::cold::referral), since [`REFERRALS`](crate::version::REFERRALS).
+    /// A read may be answered with a [referral](crate::cold::referral).
     Referable,
     /// A read follows a referral: its range is of this fragment of its object.
     Fragment(FragmentId),
-    /// A write is answered only when it is durable, since [`SYNCED_WRITES`](crate::version::SYNCED_WRITES). It may have a
+    /// A write is answered only when it is durable. It may have a
     /// [stamp](Self::Stamp). The reply names no position as `written`, because no sync has to cover it.
     Synced(Option<u64>),
 }
 
-impl Versioning {
-    /// What is sent instead to a server of this protocol version.
-    pub fn for_version(self, spoken: u16) -> Option<Self> {
-        match self {
-            Self::Referable if spoken < version::REFERRALS => None,
-            Self::Synced(stamp) if spoken < version::SYNCED_WRITES => stamp.map(Self::Stamp),
-            _ => Some(self),
-        }
-    }
-}
 
 /// The source of a [`Versioning::Revert`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,8 +118,7 @@ pub enum Question {
     Differences(u64),
     /// How many saved bytes would be freed if the file had only these snapshots.
     Freed(Vec<u64>),
-    /// Where the [live](crate::snapshot::restore::LIVE) file has bytes in stripes that are lost. Since
-    /// [`COLD_SPACE`](crate::version::COLD_SPACE).
+    /// Where the [live](crate::snapshot::restore::LIVE) file has bytes in stripes that are lost.
     Lost,
 }
 
@@ -153,15 +142,3 @@ impl Findings {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_server_still_gets_the_stamp_of_a_synced_write() {
-        let sent =
-            |spoken| [Versioning::Synced(Some(7)), Versioning::Referable].map(|one| one.for_version(spoken));
-        assert_eq!(sent(25), [Some(Versioning::Stamp(7)), None]);
-        assert_eq!(sent(26), [Some(Versioning::Synced(Some(7))), Some(Versioning::Referable)]);
-    }
-}

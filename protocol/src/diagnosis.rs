@@ -80,5 +80,5 @@ impl fmt::Display for Problem<'_> {
     }
 }
 
-/// A status, with the codes of its warnings if its server is new enough to tell them.
-pub type Diagnosis = (ClusterStatus, Option<Codes>);
+/// A status, with the codes of its warnings.
+pub type Diagnosis = (ClusterStatus, Codes);

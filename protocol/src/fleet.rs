@@ -1,7 +1,6 @@
 //! What machines ask about themselves, and what operators ask about all of them: certificates, disks, backups and events.
 //!
-//! A [`Request`] travels as [`access::Request::Fleet`](crate::access::Request::Fleet), since
-//! [`FLEET`](crate::version::FLEET). It needs no session, and may be repeated.
+//! A [`Request`] travels as [`access::Request::Fleet`](crate::access::Request::Fleet). It needs no session, and may be repeated.
 
 use crate::access::Holder;
 use crate::identity::Role;
@@ -79,21 +78,6 @@ pub enum Request {
     Rooms,
 }
 
-impl Request {
-    /// The protocol version that a connection needs for it.
-    pub fn since(&self) -> u16 {
-        match self {
-            Self::History(_)
-            | Self::Store(..)
-            | Self::Adopt(_)
-            | Self::Retired { .. }
-            | Self::CallBack
-            | Self::Stop(_) => crate::version::ACCIDENTS,
-            Self::TakeBack(_) | Self::Rooms => crate::version::COLD_SPACE,
-            _ => crate::version::FLEET,
-        }
-    }
-}
 
 /// A store that changes its machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,8 +13,8 @@ pub enum Report {
     /// Of a mount: the most silent of the data servers that it waits for has not answered for so many milliseconds. It is sent
     /// by one that writes during a recall, and by any after some seconds of such silence.
     Writing(u32),
-    /// Of a client: it cannot connect to this data server. Since [`ACCIDENTS`](crate::version::ACCIDENTS).
+    /// Of a client: it cannot connect to this data server.
     Unreachable(crate::DataServerId),
-    /// Of a data server: so many of its groups have missed two scrubs. Since [`ACCIDENTS`](crate::version::ACCIDENTS).
+    /// Of a data server: so many of its groups have missed two scrubs.
     OverdueScrubs(u32),
 }

@@ -51,30 +51,28 @@ pub enum Request {
         /// Whether its data servers stay in however long they are down.
         on: bool,
     },
-    /// Since [`UPGRADES`](crate::version::UPGRADES) → [`Reply::Versions`]
+    /// → [`Reply::Versions`]
     Versions,
     /// Raises the cluster's protocol version to the leader's, unless the answer lists obstacles; for administrators. It may
-    /// be repeated. Since [`UPGRADES`](crate::version::UPGRADES) → [`Reply::Versions`]
+    /// be repeated → [`Reply::Versions`]
     FinishUpgrade,
-    /// The [stale](crate::presence) sessions, which the status leaves out. Since
-    /// [`STALE_SESSIONS`](crate::version::STALE_SESSIONS) → [`Reply::StaleSessions`]
+    /// The [stale](crate::presence) sessions, which the status leaves out → [`Reply::StaleSessions`]
     StaleSessions,
-    /// Since [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Reply::ZooKeeper`]
+    /// → [`Reply::ZooKeeper`]
     ZooKeeper,
-    /// Since [`SNAPSHOTS`](crate::version::SNAPSHOTS) → [`Reply::Snapshots`]
+    /// → [`Reply::Snapshots`]
     Snapshots,
-    /// Since [`COLD_DATA`](crate::version::COLD_DATA) → [`Reply::Cold`]
+    /// → [`Reply::Cold`]
     Cold(crate::cold::Request),
-    /// `write_through=always` would have saved many requests of the session's last report. Since
-    /// [`CACHED_WRITERS`](crate::version::CACHED_WRITERS) → [`Reply::Done`]
+    /// `write_through=always` would have saved many requests of the session's last report → [`Reply::Done`]
     SuggestWriteThrough,
-    /// The sessions that have said so lately. Since [`CACHED_WRITERS`](crate::version::CACHED_WRITERS) →
+    /// The sessions that have said so lately →
     /// [`Reply::WriteThroughSuggestions`]
     WriteThroughSuggestions,
-    /// The size of the state on any metadata server, leader or not. Since [`SPLIT_ROWS`](crate::version::SPLIT_ROWS) →
+    /// The size of the state on any metadata server, leader or not →
     /// [`Reply::StateSize`]
     StateSize,
-    /// The status of any metadata server, with the codes of its warnings. Since [`CODES`](crate::version::CODES) →
+    /// The status of any metadata server, with the codes of its warnings →
     /// [`Reply::Status`]
     Status,
 }

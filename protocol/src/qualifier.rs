@@ -30,17 +30,6 @@ pub enum Qualifier {
 }
 
 impl Qualifier {
-    /// The protocol version that a connection needs for it.
-    pub fn since(self) -> u16 {
-        match self {
-            Self::Unmasked(_) | Self::ClearSetgid | Self::Whiteout { .. } | Self::Access => {
-                crate::version::OLDEST
-            }
-            Self::Written(_) => crate::version::WRITE_TIMES,
-            Self::Removal(_) => crate::version::REMOVALS,
-            Self::Appended(_) => crate::version::GATEWAYS,
-        }
-    }
 
     /// What it says apart from [`Self::Appended`].
     pub fn plain(self) -> Option<Self> {

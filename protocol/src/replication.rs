@@ -233,7 +233,7 @@ pub struct Holding {
 }
 
 impl Holding {
-    /// In a registration, since [`ACCIDENTS`](crate::version::ACCIDENTS): the group has data, and this store has left it to others.
+    /// In a registration: the group has data, and this store has left it to others.
     pub const HANDED_OVER: Self =
         Self { at: Position { version: 0, sequence: u64::MAX }, is_complete: false };
 

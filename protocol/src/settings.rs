@@ -71,7 +71,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "5%",
         accepted: "a percentage from 1% to 100%",
         description: "the share of a disk's time that erasure coding and compression get beside busy clients",
-        since: version::COLD_DATA,
+        since: version::OLDEST,
         parse: |text| percent(text).map(|share| format!("{share}%")),
     },
     Setting {
@@ -79,7 +79,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "400ms",
         accepted: "a duration with a unit from 400ms to 10s",
         description: "how long metadata servers wait for a silent leader",
-        since: version::HEALTH,
+        since: version::OLDEST,
         parse: |text| canonical_timeout(text, 400..=10_000),
     },
     Setting {
@@ -87,7 +87,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         accepted: "on or off",
         description: "whether new mounts have the type fuseblk, so that sync and umount wait for them",
-        since: version::BLOCK_MOUNTS,
+        since: version::OLDEST,
         parse: canonical_switch,
     },
     Setting {
@@ -95,7 +95,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "state",
         accepted: "state (beside the metadata server's directory), or an absolute path",
         description: "where machines keep scheduled backups of the metadata",
-        since: version::FLEET,
+        since: version::OLDEST,
         parse: |text| {
             let is_path = text.starts_with('/') && !text.contains(char::is_control);
             one_of(&["state"], text).or_else(|| is_path.then(|| text.to_owned()))
@@ -106,7 +106,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         accepted: "off, or a duration with a unit from 1s to 3650d, such as 1h",
         description: "how often each machine with a metadata server backs the metadata up",
-        since: version::FLEET,
+        since: version::OLDEST,
         parse: |text| {
             canonical_retention(text).filter(|value| value == "off" || text.parse::<f64>().is_err())
         },
@@ -116,7 +116,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "24",
         accepted: "a number from 1 to 1000",
         description: "how many scheduled backups each machine keeps",
-        since: version::FLEET,
+        since: version::OLDEST,
         parse: |text| canonical_number(text, 1..=1000),
     },
     Setting {
@@ -124,7 +124,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         accepted: "off, or up to 4 public keys from age-keygen, separated by commas; age1pq1 keys do not mix with others",
         description: "the public keys to which backups of the metadata are encrypted",
-        since: version::ROTATION,
+        since: version::OLDEST,
         parse: |text| one_of(&["off"], text).or_else(|| canonical_recipients(text)),
     },
     Setting {
@@ -132,7 +132,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         accepted: "off, or a port up to 65000, such as 9701",
         description: "where a machine's metadata server offers metrics; its data servers take the next ports",
-        since: version::FLEET,
+        since: version::OLDEST,
         parse: |text| {
             one_of(&["off"], text).or_else(|| canonical_number(text.trim_start_matches(':'), 1..=65_000))
         },
@@ -142,7 +142,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         accepted: "on or off",
         description: "whether the default pool's pg_num follows the number of data servers",
-        since: version::AUTOSCALING,
+        since: version::OLDEST,
         parse: canonical_switch,
     },
     Setting {
@@ -150,7 +150,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "20s",
         accepted: "off, or a duration with a unit from 2s to 1h",
         description: "how long a mount that makes no progress may block others before it is evicted",
-        since: version::HEALTH,
+        since: version::OLDEST,
         parse: |text| one_of(&["off"], text).or_else(|| canonical_timeout(text, 2_000..=3_600_000)),
     },
     Setting {
@@ -158,7 +158,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "15%",
         accepted: "a percentage from 1% to 100%",
         description: "the share of a disk's time that recovery gets beside busy clients",
-        since: version::ACCIDENTS,
+        since: version::OLDEST,
         parse: |text| percent(text).map(|share| format!("{share}%")),
     },
     Setting {
@@ -166,7 +166,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "10%",
         accepted: "a percentage from 1% to 100%",
         description: "the share of a disk's time that scrubs get beside busy clients",
-        since: version::ACCIDENTS,
+        since: version::OLDEST,
         parse: |text| percent(text).map(|share| format!("{share}%")),
     },
     Setting {
@@ -174,7 +174,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "1d",
         accepted: "off, or a duration with a unit from 1s to 3650d, such as 30m or 1d",
         description: "how long a silent mount keeps what no other client needs",
-        since: version::STALE_SESSIONS,
+        since: version::OLDEST,
         // A bare number would count days here and seconds in the option session_timeout.
         parse: |text| {
             canonical_retention(text).filter(|value| value == "off" || text.parse::<f64>().is_err())
@@ -193,7 +193,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         accepted: "off, or a size with a unit from 1K on, such as 500M or 2T",
         description: "the size beyond which the oldest entries leave the trash early",
-        since: version::REMOVALS,
+        since: version::OLDEST,
         parse: canonical_limit,
     },
     Setting {
@@ -201,7 +201,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         accepted: "off or always",
         description: "whether descriptors for reading and writing use the page cache on new mounts",
-        since: version::CACHED_WRITERS,
+        since: version::OLDEST,
         parse: |text| one_of(&["off", "always"], text),
     },
     Setting {
@@ -209,7 +209,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "1M",
         accepted: "a size from 1M to 4M, such as 2M or 4000000",
         description: "the size that requests of ZooKeeper clients, and so znodes, stay below",
-        since: version::FULL_ZOOKEEPER,
+        since: version::OLDEST,
         parse: canonical_buffer,
     },
     Setting {
@@ -217,7 +217,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         accepted: "off, or a port such as 2181",
         description: "where a machine's metadata server serves ZooKeeper clients",
-        since: version::FLEET,
+        since: version::OLDEST,
         parse: |text| {
             one_of(&["off"], text).or_else(|| canonical_number(text.trim_start_matches(':'), 1..=65_535))
         },

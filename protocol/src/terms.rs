@@ -1,4 +1,4 @@
-//! What a [batch](crate::batch) says and is told beside its changes and leases, since [`TERMS`](crate::version::TERMS).
+//! What a [batch](crate::batch) says and is told beside its changes and leases.
 //!
 //! Terms let a mount defer more: below a quota, beside extended attributes, and the size of a new file that is in chunks.
 //! A batch names everything that the session still relies on. The leader takes back the rest.

@@ -71,7 +71,7 @@ pub enum Action {
     },
     /// Removes entries for good → [`Reply::Purged`]
     Purge(Vec<u64>),
-    /// As [`Self::List`], with the entries' origins. Since [`REMOVALS`](crate::version::REMOVALS) → [`Reply::Surveyed`]
+    /// As [`Self::List`], with the entries' origins → [`Reply::Surveyed`]
     Survey {
         /// As there.
         path: Vec<u8>,
@@ -124,7 +124,7 @@ pub type Origin = (crate::SessionId, Removal);
 /// A page of entries with their origins, and what keeps a removal from being restored completely.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
-    /// Oldest first. An entry has no origin unless a mount made it in a cluster of [`REMOVALS`](crate::version::REMOVALS).
+    /// Oldest first. An entry has no origin unless a mount made it in a state of format 11 or later.
     pub entries: Vec<(Entry, Option<Origin>)>,
     /// The origins of entries whose names the user could see, but which the user may not read.
     pub hidden: Vec<Origin>,

@@ -22,8 +22,6 @@ pub(crate) struct Forwarder {
     /// Served round-robin, one request at a time.
     waiting: VecDeque<ConnectionId>,
     pub(crate) renewals: Renewals,
-    /// Whether reports ask for their confirmation.
-    pub(crate) asks_for_renewals: bool,
     /// The tag of the last request that is this server's own.
     own: (ConnectionId, u64),
     /// The own request whose receipt shows that all of earlier leaders have come. Nothing else is sent until then.
@@ -159,9 +157,9 @@ impl Forwarder {
             batch_bytes += bytes;
         }
         if self.renewals.has_report() {
-            let tag = self.asks_for_renewals.then(|| self.own_tag());
-            batch.heard = self.renewals.report(tag.map(|tag| tag.sequence));
-            batch.requests.extend(tag.map(|tag| (tag, Request::Renew)));
+            let tag = self.own_tag();
+            batch.heard = self.renewals.report(tag.sequence);
+            batch.requests.push((tag, Request::Renew));
         }
         Some(batch)
     }

@@ -42,15 +42,13 @@ pub trait Host {
 pub struct Terms {
     /// Longest request.
     pub request_bytes_max: usize,
-    /// The leader confirms renewals and takes requests again, so connections outlast its change.
-    pub has_renewals: bool,
     /// The host answers [`Read::Page`]. A listing of more children than this takes several.
     pub page_names: Option<usize>,
 }
 
 impl Default for Terms {
     fn default() -> Self {
-        Self { request_bytes_max: crate::limits::REQUEST_BYTES_MAX, has_renewals: false, page_names: None }
+        Self { request_bytes_max: crate::limits::REQUEST_BYTES_MAX, page_names: None }
     }
 }
 

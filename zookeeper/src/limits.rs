@@ -43,8 +43,6 @@ pub const IDENTITY_BYTES_MAX: usize = 1024;
 pub const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 /// Milliseconds in which a client must read the last replies of a connection that is being closed.
 pub const CLOSE_TIMEOUT_MS: u64 = 5_000;
-/// Milliseconds without a leader after which all sessions' connections are closed, where leaders confirm no renewals.
-pub const LEADERLESS_TIMEOUT_MS: u64 = 2_000;
 /// Milliseconds after which a request that the leader has not answered closes its connection.
 pub const RECEIPT_TIMEOUT_MS: u64 = 60_000;
 /// Milliseconds between two checks of these timeouts, and between two reports of active sessions to the leader.

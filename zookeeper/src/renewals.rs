@@ -37,15 +37,13 @@ impl Renewals {
         !self.heard.is_empty()
     }
 
-    /// The next report. With a `number` it awaits its confirmation.
-    pub(crate) fn report(&mut self, number: Option<u64>) -> Vec<SessionId> {
+    /// The next report. It awaits its confirmation under `number`.
+    pub(crate) fn report(&mut self, number: u64) -> Vec<SessionId> {
         let sessions: Vec<_> = std::iter::from_fn(|| self.heard.pop_first()).take(HEARD_MAX).collect();
-        if let Some(number) = number {
-            if self.rounds.len() == ROUNDS_MAX {
-                self.rounds.pop_front();
-            }
-            self.rounds.push_back(Round { number, at: self.now, sessions: sessions.clone() });
+        if self.rounds.len() == ROUNDS_MAX {
+            self.rounds.pop_front();
         }
+        self.rounds.push_back(Round { number, at: self.now, sessions: sessions.clone() });
         sessions
     }
 

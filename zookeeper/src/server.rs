@@ -3,7 +3,7 @@
 use crate::codes::event;
 use crate::connection::Connection;
 use crate::context::{Context, Shared};
-use crate::limits::{BUFFERED_BYTES_MAX, LEADERLESS_TIMEOUT_MS};
+use crate::limits::BUFFERED_BYTES_MAX;
 use crate::{Commit, Config, ConnectionId, Host, words};
 use protocol::SessionId;
 use protocol::metrics::Operations;
@@ -35,7 +35,6 @@ pub struct Server {
     ready: BTreeSet<ConnectionId>,
     /// Of all connections.
     buffered_bytes: usize,
-    leaderless_since: Option<u64>,
     /// When figures were last reported, and the requests until then.
     reported: (u64, Operations),
 }
@@ -49,7 +48,6 @@ impl Server {
             sessions: BTreeMap::new(),
             ready: BTreeSet::new(),
             buffered_bytes: 0,
-            leaderless_since: None,
             reported: Default::default(),
         }
     }
@@ -173,16 +171,10 @@ impl Server {
 
     /// There is a new link to the leader of this epoch, or none any more.
     ///
-    /// Forwarded requests without a receipt are sent again where the [terms](crate::Terms) allow that. Otherwise their
-    /// connections are closed.
+    /// Forwarded requests without a receipt are sent again.
     pub fn handle_leader(&mut self, epoch: Option<u64>, host: &dyn Host, now: u64) {
-        self.note_terms(host, now);
         self.shared.forwarder.reset(epoch, now);
-        self.leaderless_since = if epoch.is_some() { None } else { self.leaderless_since.or(Some(now)) };
-        match self.shared.forwarder.asks_for_renewals {
-            true => self.close_where(now, Connection::is_opening),
-            false => self.close_where(now, Connection::awaits_receipt),
-        }
+        self.close_where(now, Connection::is_opening);
         if epoch.is_some() && self.connections.values().any(|connection| connection.awaits_receipt()) {
             self.shared.forwarder.raise_barrier();
         }
@@ -210,14 +202,6 @@ impl Server {
                     connection.renew(at, now);
                 }
             }
-        }
-    }
-
-    /// When an upgrade is finished, the sessions that are connected count as renewed.
-    fn note_terms(&mut self, host: &dyn Host, now: u64) {
-        if !self.shared.forwarder.asks_for_renewals && host.terms().has_renewals {
-            self.connections.values_mut().for_each(|connection| connection.begin_renewals(now));
-            self.shared.forwarder.asks_for_renewals = true;
         }
     }
 
@@ -264,12 +248,7 @@ impl Server {
 
     /// Call this every [`TICK_MS`](crate::limits::TICK_MS).
     pub fn handle_tick(&mut self, host: &dyn Host, now: u64) {
-        self.note_terms(host, now);
-        if self.shared.forwarder.asks_for_renewals {
-            self.report_figures(now);
-        } else if self.leaderless_since.is_some_and(|since| now >= since + LEADERLESS_TIMEOUT_MS) {
-            self.close_where(now, |connection| !connection.awaits_handshake());
-        }
+        self.report_figures(now);
         for id in self.shared.forwarder.expire(now) {
             self.wake(id, now, |connection, shared| {
                 connection.refuse("the leader did not answer", shared, now)

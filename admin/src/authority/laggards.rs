@@ -32,7 +32,6 @@ pub(super) fn describe(all: &[Laggard]) -> String {
     }
     let describe = |(machine, laggard): (&&str, &&Laggard)| {
         let cause = match &laggard.cause {
-            Cause::OldRelease(release) => format!("runs zabfs {}, and has to be upgraded", escape(release)),
             Cause::OldFiles => "does not have its new files".to_owned(),
             Cause::Silent(session) => {
                 format!("has a silent session; if its process is dead, run 'zabfs session evict {session}'")

@@ -19,7 +19,6 @@ use crate::machine::clones;
 use crate::plan::{Catch as _, Facts, Plan, Procedure};
 use protocol::identity::{ClusterId, Role};
 use protocol::text::escape_path;
-use protocol::version::ROTATION;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -129,13 +128,6 @@ pub(crate) fn begin(
     mode: Mode,
 ) -> Plan<Box<dyn Procedure>> {
     let place = Place::find(facts, &flags, is_compromised)?;
-    // No leader answers a machine that is halfway through a recovery.
-    if let Ok(version) = facts.cluster().within(SEARCH_TIMEOUT).version().caught()? {
-        ensure!(
-            version >= ROTATION,
-            "this needs protocol version {ROTATION}: upgrade all servers, and run 'zabfs upgrade finish' first"
-        );
-    }
     if is_compromised {
         return recovery::begin(facts, flags, place);
     }

@@ -1,6 +1,5 @@
 //! One typed method per request. Unless it says otherwise, a method searches for the leader for 30 s.
 
-pub(crate) mod older;
 mod procedures;
 
 pub(crate) use procedures::Order;

@@ -20,7 +20,7 @@ pub struct Health {
 
 impl From<Diagnosis> for Health {
     fn from((status, codes): Diagnosis) -> Self {
-        Self { codes: codes.unwrap_or_else(|| crate::client::older::codes(&status.warnings)), status }
+        Self { codes, status }
     }
 }
 

@@ -256,8 +256,7 @@ impl<'a, 'r> Copier<'a, 'r> {
                 .set_quota(inode, LimitsChange::new(Some(limits.bytes), Some(limits.inodes)))
                 .await?);
         }
-        let reply = meta.snapshot(Request::SetProperties { inode, properties }).await?;
-        ensure!(reply != Reply::NeedsUpgrade, "the metadata leader runs an older release");
+        meta.snapshot(Request::SetProperties { inode, properties }).await?;
         Ok(())
     }
 }

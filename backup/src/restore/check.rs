@@ -36,10 +36,9 @@ pub(super) async fn run(leader: &mut Leader, host: &mut dyn Host, lists: bool) -
 }
 
 async fn compare(leader: &mut Leader, host: &mut dyn Host, lists: bool) -> Result<Assessment> {
-    let Outcome::Started { exists, can_revert, metadata_room } = leader.ask(Op::Start).await? else {
+    let Outcome::Started { exists, metadata_room, .. } = leader.ask(Op::Start).await? else {
         bail!(WRONG_KIND)
     };
-    leader.can_revert = can_revert;
     let (mut found, mut walk) =
         (Assessment::new(exists, leader.reader.meta().quotas().await?), Walk::new(Pass::Check));
     while !walk.is_done() {

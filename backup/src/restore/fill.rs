@@ -100,7 +100,7 @@ async fn write(leader: &Leader, host: &dyn Host, writer: &ChunkWriter, fill: &Fi
         host.before_change()?;
         if holes.contains(&piece.start) {
             Ok(writer.zero(piece).await?)
-        } else if leader.can_revert && fill.target == Some(fill.source) {
+        } else if fill.target == Some(fill.source) {
             Ok(writer.revert(snapshot, &view, piece).await?)
         } else {
             Ok(writer.write(piece.start, leader.source.read(snapshot, &view, piece).await?).await?)

@@ -16,15 +16,13 @@ pub(super) struct Leader {
     pub(super) reader: SnapshotReader,
     pub(super) source: Source,
     pub(super) job: Job,
-    /// As in [`Outcome::Started`].
-    pub(super) can_revert: bool,
     /// The generation of the session that has the locks.
     locked_in: Option<u64>,
 }
 
 impl Leader {
     pub(super) fn new(reader: SnapshotReader, job: Job) -> Self {
-        Self { source: Source(Rc::new(reader.clone())), reader, job, can_revert: false, locked_in: None }
+        Self { source: Source(Rc::new(reader.clone())), reader, job, locked_in: None }
     }
 
     pub(super) async fn ask(&self, op: Op) -> Result<Outcome> {
@@ -33,7 +31,6 @@ impl Leader {
         }
         match self.reader.ask(Request::Restore(Box::new((self.job.clone(), op)))).await.map_err(explain)? {
             Reply::Restored(outcome) => Ok(outcome),
-            Reply::NeedsUpgrade => bail!("the metadata leader now runs an older release"),
             _ => bail!(WRONG_KIND),
         }
     }

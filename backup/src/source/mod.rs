@@ -137,7 +137,6 @@ impl Source {
     pub(crate) async fn properties(&self, snapshot: u64, inode: InodeId) -> Result<(Vec<Property>, bool)> {
         match self.ask(Request::Properties { snapshot, inode }).await? {
             Reply::Properties(all, is_sure) => Ok((all, is_sure)),
-            Reply::NeedsUpgrade => Ok((Vec::new(), false)),
             _ => bail!(WRONG_KIND),
         }
     }

@@ -109,20 +109,19 @@ impl Catalog {
     pub(super) async fn ready(&self, given: &Path, name: &OsStr) -> Result<Snapshot> {
         match self.find(given, name).await? {
             snapshot if snapshot.state == State::Ready => {
-                self.hold(&snapshot, Holder::Session, true).await.map(|_| snapshot)
+                self.hold(&snapshot, Holder::Session, true).await.map(|()| snapshot)
             }
             snapshot => bail!("snapshot {} is not ready yet: see 'zabfs status'", self.label(&snapshot)),
         }
     }
 
-    /// Adds or releases a hold. Returns false if the cluster's protocol version has no holders yet.
-    pub(super) async fn hold(&self, snapshot: &Snapshot, holder: Holder, is_held: bool) -> Result<bool> {
+    /// Adds or releases a hold.
+    pub(super) async fn hold(&self, snapshot: &Snapshot, holder: Holder, is_held: bool) -> Result<()> {
         let reply = self.meta.snapshot(Request::HoldFor { snapshot: snapshot.id, holder, is_held }).await;
-        Ok(reply.with_context(|| format!("cannot use snapshot {}", self.label(snapshot)))?
-            != Reply::NeedsUpgrade)
+        reply.map(drop).with_context(|| format!("cannot use snapshot {}", self.label(snapshot)))
     }
 
-    /// Sets the one hold that a snapshot has in every protocol version.
+    /// Sets the hold that has no holder.
     pub(super) async fn set_held(&self, snapshot: &Snapshot, is_held: bool) -> Result<()> {
         let reply = self.meta.snapshot(Request::Hold { snapshot: snapshot.id, is_held }).await;
         reply.map(drop).with_context(|| format!("cannot use snapshot {}", self.label(snapshot)))

@@ -218,9 +218,7 @@ async fn connect(arguments: &ClientArguments, name: &str) -> Result<Client> {
 impl Named {
     async fn hold(&self, catalog: &Catalog) -> Result<()> {
         let snapshot = catalog.ready(&self.directory, &self.name).await?;
-        if !catalog.hold(&snapshot, Holder::Administrator, true).await? {
-            catalog.set_held(&snapshot, true).await?;
-        }
+        catalog.hold(&snapshot, Holder::Administrator, true).await?;
         println!("Snapshot {} is held.", catalog.label(&snapshot));
         Ok(())
     }

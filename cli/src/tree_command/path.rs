@@ -140,11 +140,10 @@ async fn locate(meta: &MetaClient, path: &[u8]) -> Result<InodeId, MetaFailure> 
 /// The directory that a user names, with its path from the root of the file system.
 pub(crate) async fn directory(meta: &MetaClient, given: &Path) -> anyhow::Result<(Vec<u8>, InodeId)> {
     let path = in_tree(meta, given).await?;
-    let found =
-        match meta.is_administrator() && meta.leader_version().await >= protocol::version::SAFE_BACKUPS {
-            true => locate(meta, &path).await,
-            false => directory_at(meta, &path).await,
-        };
+    let found = match meta.is_administrator() {
+        true => locate(meta, &path).await,
+        false => directory_at(meta, &path).await,
+    };
     let directory = found.with_context(|| format!("the file system has no directory {}", escape(&path)))?;
     Ok((path, directory))
 }

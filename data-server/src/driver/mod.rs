@@ -108,8 +108,8 @@ pub struct Driver {
     owes_map: Cell<bool>,
     lease_until: Cell<Tick>,
     primary_lease_until: Cell<Tick>,
-    /// The cluster's protocol version; 0 before the first primary lease.
-    cluster_version: Cell<u16>,
+    /// It has had a primary lease.
+    is_admitted: Cell<bool>,
     starts: RefCell<starts::Starts>,
     pub(crate) watermark: RefCell<crate::watermark::Watermark>,
     waiting: RefCell<BTreeMap<RequestToken, oneshot::Sender<(DataResponse, Bytes)>>>,
@@ -181,7 +181,7 @@ impl Driver {
             owes_map: Cell::new(false),
             lease_until: Cell::default(),
             primary_lease_until: Cell::default(),
-            cluster_version: Cell::default(),
+            is_admitted: Cell::default(),
             starts: RefCell::default(),
             watermark: RefCell::default(),
             waiting: RefCell::default(),
@@ -382,13 +382,7 @@ impl Driver {
                 unix_s: unix_s(),
                 store: &mut access,
             };
-            let version = self.cluster_version.get();
-            replica.set_primary_lease(
-                self.primary_lease_until.get(),
-                version >= protocol::version::PRIMARY_LEASES,
-            );
-            replica.enable_reinstatements();
-            replica.set_cluster_version(version);
+            replica.set_primary_lease(self.primary_lease_until.get());
             replica.share_cold(&self.stripes.shared);
             if replica.has_stripes() {
                 stripes::note_stripes(self, pg.pool);

@@ -14,19 +14,15 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 
 /// Ends with the connection.
 pub(super) async fn request(driver: &Rc<Driver>, connection: &Connection) -> Result<(), String> {
-    let mut calls: Option<RpcClient<Call, Response>> = None;
+    let calls = RpcClient::<Call, Response>::new(connection, channel_kind::CALLS);
     loop {
         tokio::time::sleep(ASK_EVERY).await;
         let wanted: Vec<_> =
             driver.groups.borrow().values().filter_map(Replica::wanted_reinstatement).collect();
         for asked in wanted {
             // A success shows in the map.
-            let is_refused = connection.version() < version::ABSENT_MEMBERS || {
-                let calls = calls.get_or_insert_with(|| RpcClient::new(connection, channel_kind::CALLS));
-                let answer = calls.call(&Request::Reinstate(asked).into(), Bytes::new()).await;
-                matches!(answer.map_err(|error| error.to_string())?.0, Ok(Reply::NotReinstated(_)))
-            };
-            if is_refused {
+            let answer = calls.call(&Request::Reinstate(asked).into(), Bytes::new()).await;
+            if let Ok(Reply::NotReinstated(_)) = answer.map_err(|error| error.to_string())?.0 {
                 driver.step(asked.pg, |replica, cx| replica.handle_not_reinstated(cx, asked));
             }
         }

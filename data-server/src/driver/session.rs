@@ -212,19 +212,13 @@ impl Session {
             .map_err(|_| TransportError::Unanswered { address, waited: CALL_TIMEOUT }.to_string())?
             .map_err(|e| e.to_string())?;
         let rpc = Rpc::new(&connection, channel_kind::META);
-        let calls = (connection.version() >= version::ACCIDENTS)
-            .then(|| RpcClient::new(&connection, channel_kind::CALLS));
-        if let Some(calls) = &calls {
-            let seen = history::read(&driver.store).map_err(|error| error.to_string())?;
-            if compare_history(calls, seen).await?.restored_at > seen.restored_at {
-                let roster = testimony::roster(driver).map_err(|error| error.to_string())?;
-                call(calls, &call::Request::Testify(roster).into()).await??;
-            }
+        let calls = &RpcClient::new(&connection, channel_kind::CALLS);
+        let seen = history::read(&driver.store).map_err(|error| error.to_string())?;
+        if compare_history(calls, seen).await?.restored_at > seen.restored_at {
+            let roster = testimony::roster(driver).map_err(|error| error.to_string())?;
+            call(calls, &call::Request::Testify(roster).into()).await??;
         }
-        let positions = match calls {
-            Some(_) => holdings(driver.groups.borrow().values(), &mut Access::new(&driver.store)),
-            None => Ok(driver.positions()),
-        };
+        let positions = holdings(driver.groups.borrow().values(), &mut Access::new(&driver.store));
         let request = MetaRequest::RegisterDataServer(DataServerRegistration {
             store: driver.me.store,
             incarnation: driver.me.incarnation,
@@ -278,11 +272,11 @@ impl Session {
         let sent = now();
         match call(calls, &call::Request::RenewPrimaryLease.into()).await? {
             Ok(call::Reply::PrimaryLease(lease)) => {
+                version::check_cluster(lease.cluster_version)?;
                 self.catch_up(driver, rpc, lease.map_epoch).await?;
                 driver.extend_primary_lease(sent);
-                let before = driver.cluster_version.replace(lease.cluster_version);
-                if before < version::SPLIT_ROWS
-                    && lease.cluster_version >= version::SPLIT_ROWS
+                // No release that cannot read split records opens the store from now on.
+                if !driver.is_admitted.replace(true)
                     && let Err(error) = driver.store.split_records()
                 {
                     tracing::warn!("the index keeps its records whole until the next start: {error}");
@@ -320,36 +314,28 @@ impl Session {
 
     /// A heartbeat with a report every second and when the store becomes full, and renewals of the primary lease in between.
     async fn send_heartbeats(&self, driver: &Rc<Driver>, rpc: &Rpc, confirmed: &Notify) -> Result<(), Ended> {
-        let has_renewals = rpc.connection().version() >= version::PRIMARY_LEASES;
-        let calls = has_renewals.then(|| RpcClient::new(rpc.connection(), channel_kind::CALLS));
+        let calls = &RpcClient::new(rpc.connection(), channel_kind::CALLS);
         let report_ms = (u64::from(self.config.session_timeout_ms) / 10).min(1000);
         let interval_ms = report_ms.min(RENEW_INTERVAL_MS);
         let mut interval = tokio::time::interval(Duration::from_millis(interval_ms));
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut reported, mut was_full) = (Tick(0), false);
-        let newer = |since| calls.as_ref().filter(|_| rpc.connection().version() >= since);
-        if let Some(calls) = newer(version::MAP_CHANGES) {
-            call(calls, &call::Request::PreferMapChanges.into()).await??;
-        }
+        call(calls, &call::Request::PreferMapChanges.into()).await??;
         loop {
             interval.tick().await;
             let is_full = driver.store.has_run_out();
             let is_news = std::mem::replace(&mut was_full, is_full) != is_full;
-            match &calls {
-                Some(calls) if !is_news && now().since(reported) + interval_ms / 2 < report_ms => {
-                    self.renew(driver, rpc, calls).await?
+            if !is_news && now().since(reported) + interval_ms / 2 < report_ms {
+                self.renew(driver, rpc, calls).await?;
+            } else {
+                reported = now();
+                self.confirm(driver, rpc, &MetaRequest::DataHeartbeat(driver.report())).await?;
+                let slow = driver.syncs.borrow().estimate(now());
+                if let Some(ms) = slow {
+                    call(calls, &call::Request::Report(Report::SlowSyncs(ms)).into()).await??;
                 }
-                _ => {
-                    reported = now();
-                    self.confirm(driver, rpc, &MetaRequest::DataHeartbeat(driver.report())).await?;
-                    let slow = driver.syncs.borrow().estimate(now());
-                    if let Some((calls, ms)) = newer(version::HEALTH).zip(slow) {
-                        call(calls, &call::Request::Report(Report::SlowSyncs(ms)).into()).await??;
-                    }
-                    if let (Some(calls), groups @ 1..) = (newer(version::ACCIDENTS), driver.overdue_scrubs())
-                    {
-                        call(calls, &call::Request::Report(Report::OverdueScrubs(groups)).into()).await??;
-                    }
+                if let groups @ 1.. = driver.overdue_scrubs() {
+                    call(calls, &call::Request::Report(Report::OverdueScrubs(groups)).into()).await??;
                 }
             }
             confirmed.notify_one();
@@ -358,9 +344,6 @@ impl Session {
 
     /// Records the marks of the leader that has registered this server.
     async fn follow_history(&self, driver: &Driver, connection: &Connection) -> Result<(), Ended> {
-        if connection.version() < version::ACCIDENTS {
-            return Ok(());
-        }
         let (calls, mut kept) = (RpcClient::new(connection, channel_kind::CALLS), Mark::default());
         loop {
             let mark = compare_history(&calls, kept).await?;
@@ -425,9 +408,6 @@ async fn compare_history(calls: &RpcClient<Call, Response>, seen: Mark) -> Resul
 
 /// Heartbeats, not these calls, decide whether the leader is lost.
 async fn follow_settings(driver: &Driver, connection: &Connection) -> Result<(), Ended> {
-    if connection.version() < version::ACCIDENTS {
-        return Ok(());
-    }
     let rpc = RpcClient::<access::Request, Response>::new(connection, channel_kind::ACCESS);
     loop {
         let answer = rpc.call(&access::Request::Fleet(fleet::Request::Orders), Bytes::new()).await;

@@ -9,7 +9,6 @@ use protocol::history::store::{ROSTER_MAX, Testimony};
 use protocol::map::{ClusterMap, DataServerInfo};
 use protocol::transport::Connection;
 use protocol::transport::rpc::RpcClient;
-use protocol::version::ACCIDENTS;
 use protocol::{DataServerId, SessionId, channel_kind};
 use std::error::Error;
 use std::time::Duration;
@@ -49,7 +48,7 @@ pub(super) async fn follow(driver: &Driver, connection: &Connection, host: &str)
 /// Has the leader tell this store from a copy that lacks its writes so far.
 pub(super) async fn advance(driver: &Driver, connection: &Connection) -> Outcome {
     let written = written(driver);
-    if driver.cluster_version.get() < ACCIDENTS || !driver.starts.borrow().is_behind(written) {
+    if !driver.is_admitted.get() || !driver.starts.borrow().is_behind(written) {
         return Ok(());
     }
     let record = driver.starts.borrow().next_record();

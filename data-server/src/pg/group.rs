@@ -28,13 +28,6 @@ pub(super) struct Group {
     pub(super) stalled: bool,
     /// See [`super::Replica::set_primary_lease`].
     pub(super) primary_lease_until: Tick,
-    pub(super) all_have_primary_leases: bool,
-    /// Every server of the cluster takes pieces with [lost blocks](super::lost).
-    pub(super) copies_lost_blocks: bool,
-    /// Every server of the cluster reads stripe records that name a punch.
-    pub(super) records_punches: bool,
-    /// The driver asks for reinstatements. That cannot depend on the version, which a starting server does not know yet.
-    pub(super) reinstates: bool,
     /// Servers to which this one has no link.
     pub(super) disconnected: BTreeSet<DataServerId>,
     pub(super) cold: super::cold::Shared,
@@ -55,12 +48,11 @@ impl Group {
 
     /// For how long a replaced primary may go on answering by itself.
     pub(super) fn predecessor_ms(&self) -> u64 {
-        let grace_ms = self.settings.grace_ms;
-        if self.all_have_primary_leases { grace_ms.min(UNRESPONSIVE_MS) } else { grace_ms }
+        self.settings.grace_ms.min(UNRESPONSIVE_MS)
     }
 
     pub(super) fn is_unreachable(&self, server: DataServerId) -> bool {
-        self.all_have_primary_leases && self.disconnected.contains(&server)
+        self.disconnected.contains(&server)
     }
 
     /// For how long a member may keep the group waiting. One that is reachable may only have a slow disk.

@@ -146,10 +146,6 @@ impl Replica {
             outputs: VecDeque::new(),
             stalled: false,
             primary_lease_until: Tick(u64::MAX),
-            all_have_primary_leases: false,
-            copies_lost_blocks: false,
-            records_punches: false,
-            reinstates: false,
             payloads: lost::Payloads::default(),
             disconnected: BTreeSet::new(),
             cold: cold::Shared::default(),
@@ -168,21 +164,8 @@ impl Replica {
     }
 
     /// The server's [primary lease](protocol::failover) ends at `until`; without this call it is as long as the session.
-    /// `all_have_one`: every server of the cluster keeps to such a lease, so none is waited for any longer.
-    pub fn set_primary_lease(&mut self, until: Tick, all_have_one: bool) {
-        (self.group.primary_lease_until, self.group.all_have_primary_leases) = (until, all_have_one);
-    }
-
-    /// The driver polls [`Self::wanted_reinstatement`], so the group may wait for one.
-    pub fn enable_reinstatements(&mut self) {
-        self.group.reinstates = true;
-    }
-
-    /// The cluster's [protocol version](protocol::version); without this call it is the oldest.
-    pub fn set_cluster_version(&mut self, version: u16) {
-        self.group.copies_lost_blocks = version >= protocol::version::LOST_BLOCKS;
-        self.group.records_punches = version >= protocol::version::COLD_SPACE;
-        self.group.copy.splits_in_steps = version >= protocol::version::SPLIT_STEPS;
+    pub fn set_primary_lease(&mut self, until: Tick) {
+        self.group.primary_lease_until = until;
     }
 
     /// The next thing to be done outside.

@@ -57,13 +57,7 @@ async fn read(
     (holder, fragment, bytes): (DataServerId, FragmentId, Range<u32>),
 ) -> Result<Bytes, ()> {
     let key = attempt::key_of(&client.map.current(), holder).ok_or(())?;
-    let link = client
-        .servers
-        .connect(key)
-        .await
-        .ok()
-        .filter(|link| link.version() >= version::REFERRALS)
-        .ok_or(())?;
+    let link = client.servers.connect(key).await.map_err(drop)?;
     let (context, offset, length) = (context.clone(), bytes.start, bytes.len() as u32);
     let request = DataRequest::Read { context, offset, length, floor: None, near: false, lease: false };
     let call =

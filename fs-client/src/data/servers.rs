@@ -76,11 +76,6 @@ impl Link {
         self.calls.get_or_init(|| Rpc::new(&self.plain.connection(), channel_kind::DATA_CALLS))
     }
 
-    /// The protocol version that both ends speak.
-    pub(super) fn version(&self) -> u16 {
-        self.plain.connection().version()
-    }
-
     fn is_open_to(&self, key: ServerKey) -> bool {
         self.key == key && !self.plain.connection().is_closed()
     }

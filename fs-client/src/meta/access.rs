@@ -32,12 +32,6 @@ pub async fn ask_server(
 ) -> Result<Result<Reply, MetaError>, String> {
     let connection =
         endpoint.connect(address, Expect::role(Role::Metadata)).await.map_err(|error| error.to_string())?;
-    if connection.version() < request.since() {
-        let why = format!(
-            "the metadata server at {address} is too old for this; upgrade it, and run 'zabfs upgrade finish'"
-        );
-        return Ok(Err(MetaError::Refused(why)));
-    }
     let rpc = RpcClient::<Request, Response>::new(&connection, channel_kind::ACCESS);
     match timeout(CALL_TIMEOUT, rpc.call(request, Bytes::new())).await {
         Ok(Ok((Ok(call::Reply::Access(reply)), _))) => Ok(Ok(reply)),

@@ -422,7 +422,7 @@ impl MetaClient {
                 let (batch, extras) = (batch.clone(), extras.clone());
                 Call::new(Request::ExtendedBatch { sequence, low_water, batch, extras }, ticket)
             };
-            let done = |reply| matches!(reply, Reply::Batched(_) | Reply::BatchedWithTerms(..)).then_some(());
+            let done = |reply| matches!(reply, Reply::BatchedWithTerms(..)).then_some(());
             match self.attempt(Some(generation), Targets::batch(), call, done).await {
                 Ok(Attempt::Done(())) => return,
                 Ok(Attempt::Busy) => backoff.wait().await,
@@ -451,7 +451,7 @@ impl MetaClient {
     }
 
     /// The batch in flight has its answer.
-    pub(super) fn batch_committed(&self, batched: &Batched, terms: Option<&Terms>) {
+    pub(super) fn batch_committed(&self, batched: &Batched, terms: &Terms) {
         self.note_fence(batched.stamp.fence);
         let committed =
             self.behind.change(|core| core.committed(os::boottime(), self.attachments(), (batched, terms)));

@@ -175,12 +175,10 @@ impl MetaClient {
     pub(super) fn end_change(&self, targets: &Targets, response: &Response) {
         // The cache is about to forget the names that it has moved.
         self.notice_lapses();
-        match response {
-            Ok(Reply::Batched(batched)) => self.batch_committed(batched, None),
-            Ok(Reply::BatchedWithTerms(batched, terms) | Reply::BatchedWithTail(batched, terms, _)) => {
-                self.batch_committed(batched, Some(terms));
-            }
-            _ => {}
+        if let Ok(Reply::BatchedWithTerms(batched, terms) | Reply::BatchedWithTail(batched, terms, _)) =
+            response
+        {
+            self.batch_committed(batched, terms);
         }
         // `None` if the change has not taken effect.
         let effect = match response {
@@ -188,7 +186,7 @@ impl MetaClient {
                 Reply::Changed(_, update) | Reply::Leased(_, update) | Reply::LeasedWithStamp(_, update, _),
             ) => Some(update.as_ref()),
             Ok(Reply::BatchedWithTail(.., tail)) => Some(tail.1.as_ref()),
-            Ok(Reply::Queued(_) | Reply::Batched(_) | Reply::BatchedWithTerms(..)) | Err(_) => None,
+            Ok(Reply::Queued(_) | Reply::BatchedWithTerms(..)) | Err(_) => None,
             Ok(_) => Some(None),
         };
         if let Some(update) = effect.filter(|_| self.writes_behind()) {

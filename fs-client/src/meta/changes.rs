@@ -293,7 +293,6 @@ impl MetaClient {
             state.ordered.send(position, number, low_water)
         };
         let Some(request) = request else { return };
-        let request = request.reduced_to(link.version()).map_or(request, Rc::new);
         let client = self.clone();
         start_in_order(async move {
             let answer = link.call(&request).await;

@@ -16,9 +16,6 @@ impl<'a> ColdData<'a> {
 
     /// `None` if the leader does not tell this client.
     async fn cold_status(&self) -> Option<Status> {
-        if self.0.leader_version().await < version::COLD_DATA {
-            return Some(Status::default());
-        }
         let request = Request::Monitor(monitor::Request::Cold(cold::Request::Status));
         match self.0.call(request, InodeId(0)).await.ok()?.1 {
             Reply::Monitor(monitor::Reply::Cold(cold::Reply::Status(status))) => Some(status),
@@ -26,13 +23,9 @@ impl<'a> ColdData<'a> {
         }
     }
 
-    /// Whether stripes are lost, and all data servers can [tell which](protocol::data_call::Question::Lost).
+    /// Whether stripes are lost.
     pub(crate) async fn has_lost_stripes(&self) -> bool {
         self.cold_status().await.is_some_and(|status| status.pools.values().any(|pool| pool.tally.lost > 0))
-            && matches!(
-                self.0.call(Request::Monitor(monitor::Request::Versions), InodeId(0)).await,
-                Ok((_, Reply::Monitor(monitor::Reply::Versions(all)))) if all.cluster >= version::COLD_SPACE
-            )
     }
 
     /// Whether some of a pool's data may be erasure-coded or compressed. It may if the leader does not tell this client.

@@ -8,10 +8,10 @@ use super::link::SessionLink;
 use super::{Attachment, MetaClient, MetaEvent, SUSPECT_AFTER, Session};
 use crate::backoff::Backoff;
 use crate::os;
-use protocol::InodeId;
 use protocol::access::is_revoked_message;
 use protocol::call::{Reply, Request};
 use protocol::meta::{MetaError, MetaReply, MetaRequest};
+use protocol::{InodeId, monitor, version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -198,9 +198,7 @@ fn heartbeat_interval(client: &MetaClient) -> Duration {
 }
 
 async fn beat(client: Rc<MetaClient>, link: Rc<SessionLink>) {
-    if let Some(report) =
-        client.data_progress.report().filter(|_| link.version() >= protocol::version::HEALTH)
-    {
+    if let Some(report) = client.data_progress.report() {
         let link = link.clone();
         tokio::task::spawn_local(async move { link.call_past(&Request::Report(report).into()).await });
     }
@@ -245,7 +243,10 @@ async fn probe(client: Rc<MetaClient>, address: SocketAddr) -> Option<Found> {
     loop {
         let mut shortest = PROBE_PAUSE_MIN;
         if let Some(link) = link_to(&client, address).await {
-            let compared = super::history::compare(&client, &link).await;
+            let compared = match check_upgrade(&link).await {
+                Ok(Ok(())) => super::history::compare(&client, &link).await,
+                refused => refused,
+            };
             let (request, opening) = request(&client);
             let named = named_in(&request);
             let sent = os::boottime();
@@ -284,6 +285,25 @@ async fn probe(client: Rc<MetaClient>, address: SocketAddr) -> Option<Found> {
         let pause = probe_pause(began.elapsed(), client.config.session_timeout).max(shortest);
         let _ = tokio::time::timeout(pause, client.new_leader.notified()).await;
     }
+}
+
+/// Refuses a leader of the release before whose own upgrade is unfinished. The outer error is a lost link.
+async fn check_upgrade(link: &SessionLink) -> Result<Result<(), MetaError>, String> {
+    if link.version() > version::OLDEST {
+        return Ok(Ok(()));
+    }
+    Ok(
+        match link
+            .call(&Request::Monitor(monitor::Request::Versions).into())
+            .await
+            .map_err(|error| error.to_string())?
+        {
+            Ok(Reply::Monitor(monitor::Reply::Versions(all))) => {
+                version::check_cluster(all.cluster).map_err(MetaError::Refused)
+            }
+            other => other.map(drop),
+        },
+    )
 }
 
 /// The pause grows with the search. Otherwise the questions of many mounts keep overloaded servers from electing a leader.

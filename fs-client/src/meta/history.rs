@@ -5,14 +5,13 @@ use super::link::SessionLink;
 use protocol::call::{Reply, Request};
 use protocol::history::FILE;
 use protocol::meta::MetaError;
-use protocol::version::ACCIDENTS;
 
 /// Shows the server the newest mark, and remembers its own if it is an acceptable leader. The outer error is a lost link.
 pub(super) async fn compare(
     client: &MetaClient,
     link: &SessionLink,
 ) -> Result<Result<(), MetaError>, String> {
-    let Some(memory) = client.network.history().filter(|_| link.version() >= ACCIDENTS) else {
+    let Some(memory) = client.network.history() else {
         return Ok(Ok(()));
     };
     let standing =

@@ -436,11 +436,6 @@ impl MetaClient {
         self.state.borrow().ordered.len()
     }
 
-    /// The protocol version of the connection to the leader. Waits for one.
-    pub async fn leader_version(&self) -> u16 {
-        self.attached().await.link.version()
-    }
-
     fn attachments(&self) -> u64 {
         self.state.borrow().attachments
     }

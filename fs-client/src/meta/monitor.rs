@@ -37,7 +37,7 @@ impl Monitor {
         Self { endpoint, seeds: addresses, members: Vec::new(), leader: None }
     }
 
-    /// The leader's status, or else any server's, as [`ask_cluster`](super::status::ask_cluster) gives it.
+    /// The leader's status, or else any server's, as [`diagnose_cluster`] gives it.
     pub async fn status(&mut self, limit: Duration) -> Result<ClusterStatus, String> {
         Ok(self.diagnosis(limit).await?.0)
     }
@@ -90,57 +90,40 @@ impl Monitor {
         &mut self,
         limit: Duration,
     ) -> Result<Vec<protocol::meta::SessionStatus>, String> {
-        // This finds the leader, in a way that every version knows.
-        self.overview(Query::default(), limit).await?;
-        if self.leader.as_ref().is_some_and(|link| link.version() < version::STALE_SESSIONS) {
-            return Ok(Vec::new());
-        }
-        match self.ask_leader_since(version::STALE_SESSIONS, Request::StaleSessions, limit).await? {
+        match self.ask_leader(Request::StaleSessions, limit).await? {
             Reply::StaleSessions(sessions) => Ok(sessions),
             _ => Err(WRONG_KIND.to_owned()),
         }
     }
 
-    /// The ZooKeeper clients. `None` if nothing is exported, or the leader is too old to tell.
+    /// The ZooKeeper clients. `None` if nothing is exported.
     pub async fn zookeeper(
         &mut self,
         limit: Duration,
     ) -> Result<Option<protocol::monitor::ZooKeeper>, String> {
-        if self.leader.is_none() {
-            self.overview(Query::default(), limit).await?;
-        }
-        if self.leader.as_ref().is_some_and(|link| link.version() < version::FULL_ZOOKEEPER) {
-            return Ok(None);
-        }
-        match self.ask_leader_since(version::FULL_ZOOKEEPER, Request::ZooKeeper, limit).await? {
+        match self.ask_leader(Request::ZooKeeper, limit).await? {
             Reply::ZooKeeper(clients) => Ok(clients),
             _ => Err(WRONG_KIND.to_owned()),
         }
     }
 
-    /// The snapshots. There are none if the leader is too old to have any.
+    /// The snapshots.
     pub async fn snapshots(&mut self, limit: Duration) -> Result<protocol::monitor::Snapshots, String> {
-        if self.leader.as_ref().is_some_and(|link| link.version() < version::SNAPSHOTS) {
-            return Ok(Default::default());
-        }
-        match self.ask_leader_since(version::SNAPSHOTS, Request::Snapshots, limit).await? {
+        match self.ask_leader(Request::Snapshots, limit).await? {
             Reply::Snapshots(snapshots) => Ok(snapshots),
             _ => Err(WRONG_KIND.to_owned()),
         }
     }
 
-    /// The mounts that suggest `write_through=always`. There are none if the leader of the last overview is too old to tell.
+    /// The mounts that suggest `write_through=always`.
     pub async fn write_through_suggestions(&mut self, limit: Duration) -> Result<Vec<SessionId>, String> {
-        if self.leader.as_ref().is_none_or(|link| link.version() < version::CACHED_WRITERS) {
-            return Ok(Vec::new());
-        }
-        match self.ask_leader_since(version::CACHED_WRITERS, Request::WriteThroughSuggestions, limit).await? {
+        match self.ask_leader(Request::WriteThroughSuggestions, limit).await? {
             Reply::WriteThroughSuggestions(sessions) => Ok(sessions),
             _ => Err(WRONG_KIND.to_owned()),
         }
     }
 
-    /// The erasure-coded and compressed data. There is none if the leader is too old to have any.
+    /// The erasure-coded and compressed data.
     pub async fn cold_status(&mut self, limit: Duration) -> Result<cold::Status, String> {
         match self.cold(cold::Request::Status, limit).await? {
             cold::Reply::Status(status) => Ok(status),
@@ -150,14 +133,14 @@ impl Monitor {
 
     /// The leader's answer to a request about cold data.
     pub async fn cold(&mut self, request: cold::Request, limit: Duration) -> Result<cold::Reply, String> {
-        match self.ask_leader_since(version::COLD_DATA, Request::Cold(request), limit).await? {
+        match self.ask_leader(Request::Cold(request), limit).await? {
             Reply::Cold(reply) => Ok(reply),
             _ => Err(WRONG_KIND.to_owned()),
         }
     }
 
     async fn ask_versions(&mut self, request: Request, limit: Duration) -> Result<Versions, String> {
-        match self.ask_leader_since(version::UPGRADES, request, limit).await? {
+        match self.ask_leader(request, limit).await? {
             Reply::Versions(versions) => Ok(versions),
             _ => Err(WRONG_KIND.to_owned()),
         }
@@ -175,12 +158,9 @@ impl Monitor {
         }
     }
 
-    /// The size of the state on the metadata server at `address`; `None` if that is too old to tell, or has just started.
+    /// The size of the state on the metadata server at `address`; `None` if that has just started.
     pub async fn state_size(&self, address: SocketAddr) -> Result<Option<StateSize>, String> {
         let link = self.open(address).await?;
-        if link.version() < version::SPLIT_ROWS {
-            return Ok(None);
-        }
         match ask(&link, &call::Request::Monitor(Request::StateSize).into()).await? {
             Ok(call::Reply::Monitor(Reply::StateSize(size))) => Ok(size),
             Ok(_) => Err(WRONG_KIND.to_owned()),
@@ -197,17 +177,7 @@ impl Monitor {
         SessionLink::open(&self.endpoint, address, drop).await.map_err(|error| error.to_string())
     }
 
-    async fn ask_leader(&mut self, request: Request, limit: Duration) -> Result<Reply, String> {
-        self.ask_leader_since(version::OLDEST, request, limit).await
-    }
-
-    /// For a request that connections carry from protocol version `since` on.
-    fn ask_leader_since(
-        &mut self,
-        since: u16,
-        request: Request,
-        limit: Duration,
-    ) -> LocalBoxFuture<'_, Result<Reply, String>> {
+    fn ask_leader(&mut self, request: Request, limit: Duration) -> LocalBoxFuture<'_, Result<Reply, String>> {
         Box::pin(async move {
             let (call, mut kept) = (&Call::from(call::Request::Monitor(request)), self.leader.take());
             kept.take_if(|link| !link.is_open());
@@ -220,7 +190,10 @@ impl Monitor {
                         Some(link) => link,
                         None => this.open(server).await.map_err(Miss::Unreachable)?,
                     };
-                    Ok((ask_since(&link, since, call).await?, link))
+                    match ask(&link, call).await.map_err(Miss::Unreachable)?.map_err(Miss::Answered)? {
+                        call::Reply::Monitor(reply) => Ok((reply, link)),
+                        _ => Err(Miss::Fatal(WRONG_KIND.to_owned())),
+                    }
                 }
             };
             let (reply, link) =
@@ -234,25 +207,6 @@ impl Monitor {
     }
 }
 
-/// Sends `call` if the connection has the protocol version `since`. An older server is only asked whether it leads.
-async fn ask_since(link: &SessionLink, since: u16, call: &Call) -> Result<Reply, Miss> {
-    if link.version() < since {
-        ask(link, &MetaRequest::Sync.into()).await.map_err(Miss::Unreachable)?.map_err(Miss::Answered)?;
-        if matches!(call.request, call::Request::Monitor(Request::Cold(cold::Request::Status))) {
-            return Ok(Reply::Cold(cold::Reply::Status(cold::Status::default())));
-        }
-        return Err(Miss::Fatal(format!(
-            "the connection to the metadata leader has protocol version {}, and this needs {since}: upgrade the \
-             metadata servers first",
-            link.version()
-        )));
-    }
-    match ask(link, call).await.map_err(Miss::Unreachable)?.map_err(Miss::Answered)? {
-        call::Reply::Monitor(reply) => Ok(reply),
-        _ => Err(Miss::Fatal(WRONG_KIND.to_owned())),
-    }
-}
-
 async fn ask(link: &SessionLink, call: &Call) -> Result<Response, String> {
     search::call(link, call, CALL_TIMEOUT).await
 }
@@ -261,7 +215,7 @@ impl MetaClient {
     /// The size of the state on the server that this client is attached to. It asks once.
     pub(crate) async fn state_size(&self) -> Option<StateSize> {
         let link = self.attachment.borrow().as_ref().map(|attachment| attachment.link.clone());
-        let link = link.filter(|link| link.version() >= version::SPLIT_ROWS)?;
+        let link = link?;
         match link.call(&call::Request::Monitor(Request::StateSize).into()).await {
             Ok(Ok(call::Reply::Monitor(Reply::StateSize(size)))) => size,
             _ => None,
@@ -274,7 +228,7 @@ impl MetaClient {
             return;
         };
         let _ = link.call(&call::Request::Monitor(Request::Report(activity)).into()).await;
-        if suggests_write_through && link.version() >= version::CACHED_WRITERS {
+        if suggests_write_through {
             let _ = link.call(&call::Request::Monitor(Request::SuggestWriteThrough).into()).await;
         }
     }

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use protocol::call::{Notice, Request};
 use protocol::map::{MapDelta, MapGap};
 use protocol::meta::{MetaReply, MetaRequest, Push};
-use protocol::version::MAP_CHANGES;
 
 use super::link::SessionLink;
 use super::{MetaClient, MetaEvent};
@@ -63,10 +62,8 @@ impl MetaClient {
     /// A link is newly attached.
     pub(super) async fn subscribe(self: Rc<Self>, link: Rc<SessionLink>) {
         let prefer = async {
-            if link.version() >= MAP_CHANGES {
-                // Either form of a change will do.
-                let _ = link.call(&Request::PreferMapChanges.into()).await;
-            }
+            // Either form of a change will do.
+            let _ = link.call(&Request::PreferMapChanges.into()).await;
         };
         tokio::join!(biased; prefer, self.fetch_map());
     }

@@ -12,13 +12,6 @@ use std::rc::Rc;
 const WRONG_REPLY: MetaFailure = MetaFailure::Unexpected("a request about objects");
 
 impl MetaClient {
-    async fn check_objects_exist(&self) -> Result<(), MetaFailure> {
-        if self.leader_version().await < version::OBJECTS {
-            return Err(MetaFailure::Refused("the metadata leader runs a release without objects".into()));
-        }
-        Ok(())
-    }
-
     /// Changes objects, exactly once.
     pub(crate) fn change_objects<'a>(
         self: &'a Rc<Self>,
@@ -26,10 +19,6 @@ impl MetaClient {
         op: &'a Op,
     ) -> LocalBoxFuture<'a, Result<Result<Outcome, Refusal>, MetaFailure>> {
         Box::pin(async move {
-            self.check_objects_exist().await?;
-            if self.leader_version().await < op.since() {
-                return Ok(Err(Refusal::NeedsUpgrade));
-            }
             let (mut backoff, mut ticket) = (Backoff::short(), None);
             loop {
                 let place = ticket.take();
@@ -65,10 +54,6 @@ impl MetaClient {
         read: Read,
     ) -> LocalBoxFuture<'_, Result<Result<Reading, Refusal>, MetaFailure>> {
         Box::pin(async move {
-            self.check_objects_exist().await?;
-            if self.leader_version().await < read.since() {
-                return Ok(Err(Refusal::NeedsUpgrade));
-            }
             // A lost session is reported where changes are synced, and reading goes on.
             let _ = self.commit_deferred().await;
             match self.call(Request::ReadObjects(context, read), InodeId(0)).await?.1 {
@@ -80,9 +65,6 @@ impl MetaClient {
 
     /// The access key with this id, and its terms.
     pub async fn access_key(&self, id: String) -> Result<Option<(AccessKey, Option<KeyTerms>)>, MetaFailure> {
-        if self.leader_version().await < version::GATEWAYS {
-            return Ok(self.access_keys(KeyRequest::Find(id)).await?.pop().map(|key| (key, None)));
-        }
         match self.call(Request::AccessKeys(KeyRequest::FindWithTerms(id)), InodeId(0)).await?.1 {
             Reply::AccessKeyWithTerms(found) => Ok(found.map(|found| *found)),
             _ => Err(WRONG_REPLY),
@@ -91,13 +73,6 @@ impl MetaClient {
 
     /// Makes one request about the access keys of S3 clients.
     pub async fn access_keys(&self, request: KeyRequest) -> Result<Vec<AccessKey>, MetaFailure> {
-        self.check_objects_exist().await?;
-        if matches!(request, KeyRequest::AddWithTerms(..)) && self.leader_version().await < version::GATEWAYS
-        {
-            return Err(MetaFailure::Refused(
-                "the metadata leader runs a release without imported and append-only keys".into(),
-            ));
-        }
         match self.call(Request::AccessKeys(request), InodeId(0)).await?.1 {
             Reply::AccessKeys(keys) => Ok(keys),
             _ => Err(WRONG_REPLY),

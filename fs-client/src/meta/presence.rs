@@ -5,7 +5,6 @@ use protocol::call::{Reply, Request};
 use protocol::coordination::{Op, Target};
 use protocol::meta::{MetaRequest, WriteOp};
 use protocol::presence::{Presence, Stop};
-use protocol::version::STALE_SESSIONS;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
@@ -97,7 +96,7 @@ impl MetaClient {
         let Some(Attachment { number, link }) = self.attachment.borrow().clone() else { return };
         let Some(presence) = self.announcer.presence.borrow().clone() else { return };
         let (client, moment) = (self.clone(), Some((number, self.announcer.changes.get())));
-        if self.announcer.accepted.get() != moment && link.version() >= STALE_SESSIONS {
+        if self.announcer.accepted.get() != moment {
             start_in_order(async move {
                 if let Ok(Ok(Reply::Announced(true))) = link.call(&Request::Announce(presence).into()).await {
                     client.announcer.accepted.set(moment);

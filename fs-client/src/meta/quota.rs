@@ -3,7 +3,6 @@
 use super::{MetaClient, MetaFailure};
 use crate::os;
 use protocol::quota::{self, Capacity, LimitsChange, Report};
-use protocol::version::QUOTA_RECALLS;
 use protocol::{InodeId, call, trash};
 
 const UNEXPECTED: MetaFailure = MetaFailure::Unexpected("a request about quotas");
@@ -28,7 +27,7 @@ impl MetaClient {
 
     /// Equal lists before and after an answer of [`Self::capacity`] mean that the inode has got no quota above it, nor another pool.
     pub(crate) fn ancestry(&self, inode: InodeId) -> Option<Vec<u64>> {
-        self.attachment.borrow().as_ref().filter(|attachment| attachment.link.version() >= QUOTA_RECALLS)?;
+        self.attachment.borrow().as_ref()?;
         self.cache.borrow().ancestry(os::boottime(), inode)
     }
 
@@ -53,23 +52,6 @@ impl MetaClient {
 
     /// Lists, restores or purges entries of the trash.
     pub async fn trash(&self, request: trash::Request) -> Result<trash::Reply, MetaFailure> {
-        if let trash::Action::Survey { path, after } = &request.action
-            && self.leader_version().await < protocol::version::REMOVALS
-        {
-            let action = trash::Action::List { path: path.clone(), after: *after };
-            let mut survey = trash::Survey::default();
-            if let trash::Reply::Entries(entries, next) =
-                self.ask_trash(trash::Request { user: request.user, action }).await?
-            {
-                (survey.entries, survey.next) =
-                    (entries.into_iter().map(|entry| (entry, None)).collect(), next);
-            }
-            return Ok(trash::Reply::Surveyed(survey));
-        }
-        self.ask_trash(request).await
-    }
-
-    async fn ask_trash(&self, request: trash::Request) -> Result<trash::Reply, MetaFailure> {
         match self.call(call::Request::Trash(request), InodeId(0)).await?.1 {
             call::Reply::Trash(reply) => Ok(reply),
             _ => Err(MetaFailure::Unexpected("a request about the trash")),

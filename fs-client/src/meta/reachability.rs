@@ -7,7 +7,6 @@ use protocol::call::Request;
 use protocol::health::Report;
 use protocol::identity::Role;
 use protocol::transport::Expect;
-use protocol::version::ACCIDENTS;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -54,10 +53,7 @@ async fn is_cut_off(client: &MetaClient, suspect: DataServerId) -> bool {
 async fn report(client: &MetaClient, server: DataServerId) -> Option<DataServerId> {
     let address = client.map.current().data_servers.get(&server).filter(|info| info.up)?.address;
     let link = client.attachment.borrow().clone()?.link;
-    if link.version() < ACCIDENTS
-        || greet(client, server, address).await.is_ok()
-        || is_cut_off(client, server).await
-    {
+    if greet(client, server, address).await.is_ok() || is_cut_off(client, server).await {
         return None;
     }
     // The next round repeats it.

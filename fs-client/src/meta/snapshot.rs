@@ -12,13 +12,6 @@ impl MetaClient {
 
     /// Makes one request about snapshots.
     pub async fn snapshot(&self, request: Request) -> Result<Reply, MetaFailure> {
-        let leader = self.leader_version().await;
-        if leader < version::SNAPSHOTS {
-            return Err(MetaFailure::Refused("the metadata leader runs a release without snapshots".into()));
-        }
-        if leader < request.version() {
-            return Ok(Reply::NeedsUpgrade);
-        }
         match self.call(call::Request::Snapshot(request), InodeId(0)).await?.1 {
             call::Reply::Snapshot(reply) => Ok(reply),
             _ => Err(MetaFailure::Unexpected("a request about snapshots")),

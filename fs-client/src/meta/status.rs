@@ -20,58 +20,36 @@ const REFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_PATIENCE: Duration = Duration::from_secs(3);
 pub(super) const WRONG_KIND: &str = "it gave an answer of the wrong kind; compare the versions of both sides";
 
+/// The diagnosis of one server.
+pub(super) async fn diagnose(link: &SessionLink) -> Result<Diagnosis, String> {
+    match link
+        .call(&call::Request::Monitor(monitor::Request::Status).into())
+        .await
+        .map_err(|error| error.to_string())?
+    {
+        Ok(call::Reply::Monitor(monitor::Reply::Status(status, codes))) => {
+            Ok((located(*status, link.address), codes))
+        }
+        Ok(_) => Err(WRONG_KIND.to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
 /// The state of the cluster: the leader's answer if it comes in time, else that of any server, with the states of placement
 /// groups replaced by `unknown`. The members that an answer lists are asked too, so one address is enough. Must be called
 /// within a `LocalSet`.
 ///
 /// # Errors
 /// Nobody answered within `patience`: one sentence per server.
-pub async fn ask_cluster(
-    endpoint: &Endpoint,
-    addresses: &[SocketAddr],
-    patience: Duration,
-) -> Result<ClusterStatus, String> {
-    let ask = |endpoint, address| async move { Ok((ask(&endpoint, address).await?, None)) };
-    Ok(gather(endpoint, addresses, patience, ask).await?.0)
-}
-
-/// As [`ask_cluster`], with the codes of the warnings.
-///
-/// # Errors
-/// As there.
 pub async fn diagnose_cluster(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
     patience: Duration,
 ) -> Result<Diagnosis, String> {
-    let ask = |endpoint, address| async move {
+    let ask = |endpoint: Endpoint, address| async move {
         diagnose(&*SessionLink::open(&endpoint, address, drop).await.map_err(|error| error.to_string())?)
             .await
     };
-    gather(endpoint, addresses, patience, ask).await
-}
-
-/// The diagnosis of one server.
-pub(super) async fn diagnose(link: &SessionLink) -> Result<Diagnosis, String> {
-    let request = match link.version() {
-        version::CODES.. => call::Request::Monitor(monitor::Request::Status).into(),
-        _ => MetaRequest::Status.into(),
-    };
-    let (status, codes) = match link.call(&request).await.map_err(|error| error.to_string())? {
-        Ok(call::Reply::Monitor(monitor::Reply::Status(status, codes))) => (*status, Some(codes)),
-        Ok(call::Reply::Meta(MetaReply::Status(status))) => (status, None),
-        Ok(_) => return Err(WRONG_KIND.to_owned()),
-        Err(error) => return Err(error.to_string()),
-    };
-    Ok((located(status, link.address), codes))
-}
-
-async fn gather<F: Future<Output = Result<Diagnosis, String>> + 'static>(
-    endpoint: &Endpoint,
-    addresses: &[SocketAddr],
-    patience: Duration,
-    ask: impl Fn(Endpoint, SocketAddr) -> F,
-) -> Result<Diagnosis, String> {
     let mut asking = JoinSet::new();
     let mut asked = BTreeSet::new();
     let mut begin = |asking: &mut JoinSet<_>, address: SocketAddr| {
@@ -160,14 +138,4 @@ fn located(mut status: ClusterStatus, address: SocketAddr) -> ClusterStatus {
     let own = status.metadata.iter_mut().find(|server| server.id == status.answered_by);
     own.filter(|own| own.address.ip().is_unspecified()).into_iter().for_each(|own| own.address = address);
     status
-}
-
-async fn ask(endpoint: &Endpoint, address: SocketAddr) -> Result<ClusterStatus, String> {
-    let link = MetaLink::open(endpoint, address, drop).await.map_err(|error| error.to_string())?;
-    match link.call(&MetaRequest::Status).await {
-        Ok(Ok(MetaReply::Status(status))) => Ok(located(status, address)),
-        Ok(Ok(_)) => Err(WRONG_KIND.to_owned()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(error) => Err(error.to_string()),
-    }
 }

@@ -81,7 +81,7 @@ impl Tails {
         };
         let done = |reply| match reply {
             Reply::BatchedWithTail(.., tail) => Some(Some(tail.0)),
-            Reply::Batched(_) | Reply::BatchedWithTerms(..) => Some(None),
+            Reply::BatchedWithTerms(..) => Some(None),
             _ => None,
         };
         let (is_committed, answer) = match client.attempt(Some(generation), targets, call, done).await {

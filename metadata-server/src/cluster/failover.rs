@@ -137,10 +137,6 @@ impl Failovers {
 
 /// Data servers whose sessions live and whose primary leases have ended, and since when.
 pub(super) fn unresponsive(replica: &AnyReplica<'_>, now: u64) -> BTreeMap<DataServerId, u64> {
-    // An older data server serves for its whole session.
-    if replica.machine.cluster_version() < version::PRIMARY_LEASES {
-        return BTreeMap::new();
-    }
     let up = replica.machine.map().data_servers.iter().filter(|(_, info)| info.up);
     let ends =
         up.filter_map(|(id, info)| Some((*id, replica.clocks.get(&info.session)?.heard + UNRESPONSIVE_MS)));

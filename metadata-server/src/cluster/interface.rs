@@ -66,8 +66,6 @@ pub(crate) trait Namespace {
     /// Ends and fences a client's session. `why` is for the journal.
     fn evict(&mut self, visit: Visit<'_>, session: SessionId, why: &str) -> Result<(), MetaError>;
     fn is_stale(&self, session: SessionId) -> bool;
-    /// Lets no mount begin to defer work before this time.
-    fn pause_deferral(&mut self, until_ms: u64);
     /// Has mounts commit their deferred work. Returns some that have any, each with whether it is stale.
     fn recall_deferred_work(&mut self, visit: Visit<'_>) -> Result<Vec<(ClientInfo, bool)>, MetaError>;
     /// The committed quotas, and the size of the trash.

@@ -95,8 +95,6 @@ impl Namespace for NoNamespace {
         false
     }
 
-    fn pause_deferral(&mut self, _: u64) {}
-
     fn recall_deferred_work(&mut self, _: Visit<'_>) -> Result<Vec<(ClientInfo, bool)>, MetaError> {
         Ok(Vec::new())
     }

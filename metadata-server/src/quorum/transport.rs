@@ -73,7 +73,6 @@ pub(super) enum Hello {
         id: u64,
         zxid: Zxid,
     },
-    /// From [`protocol::version::ARCHIVE`] on.
     Transfer {
         id: u64,
         zxid: Zxid,

@@ -75,17 +75,6 @@ impl<D: Disk + ?Sized> Replica<D> {
         self.clients.get(&client)?.scope.clone()
     }
 
-    /// Whether a connection's client stamps its writes.
-    pub(crate) fn knows_stamps(&self, client: ClientId) -> bool {
-        self.speaks(client, version::SNAPSHOTS)
-    }
-
-    /// Whether the client knows this protocol version.
-    pub(crate) fn speaks(&self, client: ClientId, version: u16) -> bool {
-        let announced = self.clients.get(&client).and_then(|client| client.version.as_ref());
-        announced.is_none_or(|announced| announced.newest >= version)
-    }
-
     /// From now on this connection alone speaks for the session.
     pub(crate) fn bind(&mut self, now: u64, client: ClientId, session: SessionId) {
         note_heard(&mut self.clocks, now, session);

@@ -8,7 +8,6 @@ use crate::state::parts::{self, WHOLE_BYTES_MAX};
 use crate::state::txn::Txn;
 use protocol::Errno;
 use protocol::meta::MetaError;
-use protocol::version::LARGE_TRANSACTIONS;
 use zab::{ProposeError, Zxid};
 
 /// A draft has a further herald for so many bytes.
@@ -63,22 +62,16 @@ impl<D: Disk + ?Sized> Replica<D> {
     pub(crate) fn herald(&mut self, quorum: &mut dyn Broadcast, bytes_before: usize, bytes: usize) {
         let entry_bytes = self.options.entry_bytes;
         let step = HERALD_BYTES.max(entry_bytes);
-        if ((bytes_before..bytes).contains(&entry_bytes) || bytes_before / step < bytes / step)
-            && self.allows_parts()
-        {
+        if (bytes_before..bytes).contains(&entry_bytes) || bytes_before / step < bytes / step {
             // A quorum that refuses it is loaded, and patient already.
             _ = quorum.propose(parts::herald(entry_bytes));
         }
     }
 
-    fn allows_parts(&self) -> bool {
-        self.machine.proposed_version().is_ok_and(|version| version >= LARGE_TRANSACTIONS)
-    }
-
     /// Returns the zxid of the transaction's last entry.
     fn broadcast(&mut self, quorum: &mut dyn Broadcast, wire: &bytes::Bytes) -> Result<Zxid, ProposeError> {
         let (bytes, entry_bytes) = (wire.len(), self.options.entry_bytes);
-        if bytes <= entry_bytes || !self.allows_parts() {
+        if bytes <= entry_bytes {
             return quorum.propose(wire.clone());
         }
         if bytes > WHOLE_BYTES_MAX {

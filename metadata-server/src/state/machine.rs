@@ -18,6 +18,7 @@ use protocol::crc32c::crc32c;
 use protocol::map::{ClusterMap, DataServerInfo, MapDelta, PgConfig, Pool};
 use protocol::map_change::MapChange;
 use protocol::meta::Push;
+use protocol::version::OLDEST;
 use protocol::{DataServerId, MapEpoch, PgId, PoolId, SessionId, Timestamp};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, VecDeque};
@@ -119,7 +120,7 @@ impl<D: Disk> Machine<D> {
             )));
         }
         let progress: Progress = load(&state, &key::system("progress"))?.unwrap_or_default();
-        let (map, version) = (load_map(&state)?, settings::cluster_version(&state)?);
+        let (map, version) = (load_map(&state)?, settings::recorded_version(&state)?);
         let has_write_behind = !state.scan(&[key::RESERVED], &[key::RESERVED + 1], 1)?.is_empty();
         let proposed = (progress.revision, progress.time);
         let (under_way, election_timeout) = (VecDeque::new(), settings::election_timeout_ms(&state)?);
@@ -164,12 +165,7 @@ impl<D: Disk + ?Sized> Machine<D> {
 
     /// The cluster's committed protocol version.
     pub(crate) fn cluster_version(&self) -> u16 {
-        self.version
-    }
-
-    /// The cluster's protocol version once every proposal is committed.
-    pub(crate) fn proposed_version(&self) -> Result<u16, StoreError> {
-        settings::cluster_version(&self.proposed())
+        self.version.max(OLDEST)
     }
 
     /// The committed setting in milliseconds, if it is set, or the longer time that a very large transaction takes.
@@ -282,7 +278,12 @@ impl<D: Disk + ?Sized> Machine<D> {
         let mut prep = Prep::new(&view, &self.open, self.proposed.0 + 1, next);
         prep.begin_slice(paused, self.work(), rows);
         Ok(match decide(&mut prep) {
-            Ok(value) => prep.finish().map(|txn| (txn, value)).map_err(|e| (e, Vec::new())),
+            Ok(value) => {
+                // An older state rises with its first transaction here. Every server of the quorum speaks that version.
+                let raised =
+                    if self.version < OLDEST { settings::raise_version(&mut prep, OLDEST) } else { Ok(()) };
+                raised.and_then(|()| prep.finish()).map(|txn| (txn, value)).map_err(|e| (e, Vec::new()))
+            }
             Err(error) => Err((error, prep.into_paused()?)),
         })
     }

@@ -85,10 +85,6 @@ impl Namespace for TreeHalf {
         self.mounts.is_stale(session)
     }
 
-    fn pause_deferral(&mut self, until_ms: u64) {
-        self.leases.pause_write_behind_until(until_ms);
-    }
-
     fn recall_deferred_work(&mut self, visit: Visit<'_>) -> Result<Vec<(ClientInfo, bool)>, MetaError> {
         self.run(visit, |_, cx| leases::recall_deferred_work(cx))
     }

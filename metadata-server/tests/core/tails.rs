@@ -98,12 +98,3 @@ fn a_repeated_tail_is_executed_once_also_by_the_next_leader() {
     rig.sequence -= 1;
     assert_eq!(granted(rig.with_tail(one, Batch::default(), create("f", None), Some(first))), [first]);
 }
-
-#[test]
-fn a_tail_is_ignored_before_the_upgrade_is_finished() {
-    let mut rig = Rig::speaking(version::TAILS - 1, BTreeMap::new());
-    let one = rig.mount(1);
-    let number = rig.reserve(one);
-    let reply = rig.with_tail(one, Batch::default(), create("f", None), Some(number));
-    assert!(matches!(reply, Ok(Reply::BatchedWithTerms(..))) && !rig.exists(number), "{reply:?}");
-}

@@ -17,6 +17,7 @@ use protocol::meta::{
     ClientInfo, DataServerRegistration, DataServerReport, MetaError, MetaReply, MetaRequest, NewNode, Push,
     WriteOp,
 };
+use protocol::version::{NEWEST, OLDEST};
 use protocol::znode::{export, forward};
 use protocol::{EntryName, FileKind, InodeId, MetadataServerId, SessionId, StoreUuid};
 use std::collections::BTreeMap;
@@ -63,14 +64,14 @@ struct Run {
 pub(super) fn run(seed: u64, steps: usize) -> Leader {
     let (peers, sent, queued) = Default::default();
     let mut run = Run { seed, dice: Dice::new(seed), leader: Leader::new(), peers, counter: 0, sent, queued };
-    run.leader.core.set_version(version(if seed % 4 == 2 { 22 + seed as u16 / 4 % 3 } else { 25 }));
+    run.leader.core.set_version(version(if seed % 4 == 2 { OLDEST } else { NEWEST }));
     run.set_up();
     if seed % 2 == 1 {
         run.leader.core.set_turn_rows(if seed % 4 == 1 { 40 } else { 400 });
     }
     for step in 0..steps {
         if step == steps / 2 {
-            run.leader.core.set_version(version(25));
+            run.leader.core.set_version(version(NEWEST));
         }
         if step % 25 == 0 {
             run.keep_sessions();
@@ -298,7 +299,7 @@ impl Run {
             scope.subtree = (!scope.root_squash).then(|| "/a".into());
         }
         self.leader.core.handle_connected(client, Arc::new(identity), &scope, address);
-        self.leader.core.handle_announced(client, version(if peer == OLD { 23 } else { 25 }));
+        self.leader.core.handle_announced(client, version(if peer == OLD { OLDEST } else { NEWEST }));
         self.peers[peer].connection = Some(client);
         let (nonce, timeout_ms) = (peer as u128, 4_000);
         let request = match self.peers[peer].session {

@@ -65,16 +65,6 @@ pub enum Request {
     Rotation(rotation::Request),
 }
 
-impl Request {
-    /// The protocol version that a connection needs for it.
-    pub fn since(&self) -> u16 {
-        match self {
-            Self::Fleet(request) => request.since(),
-            Self::Rotation(_) => crate::version::ROTATION,
-            _ => 0,
-        }
-    }
-}
 
 /// The result of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

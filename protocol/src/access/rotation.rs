@@ -1,4 +1,4 @@
-//! Replacing the cluster's authority. Each request needs protocol version [`ROTATION`](crate::version::ROTATION).
+//! Replacing the cluster's authority.
 //!
 //! A rotation has two steps. First every holder gets a [`ca.pem`](crate::identity::Trust) with both authorities, and a certificate
 //! of the new one. Then `ca.pem` loses the old one.
@@ -89,7 +89,7 @@ pub fn is_outdated_message(message: &str) -> bool {
 /// Why a holder is behind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Cause {
-    /// It runs this release, which never reloads `ca.pem`.
+    /// Only from a leader of protocol 26: it runs this older release.
     OldRelease(String),
     /// It runs, and does not have the new files.
     OldFiles,

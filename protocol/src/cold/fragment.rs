@@ -27,7 +27,7 @@ pub enum Allowance {
     FreesElsewhere,
     /// Further beyond it, since the stripe frees the holder's own replica.
     FreesHere,
-    /// Only up to the backfill limit. Since [`COLD_SPACE`](crate::version::COLD_SPACE).
+    /// Only up to the backfill limit.
     Backfill,
 }
 
@@ -49,8 +49,7 @@ pub enum Request {
     Orphans { pg: PgId, fragments: Vec<(FragmentId, GroupObject)> },
     /// A page of a group's chunks that have too few fragments → [`Reply::Unreadable`]
     Unreadable { group: Extent, after: Option<GroupObject> },
-    /// Reads a fragment whose contents no record describes → [`Reply::Digest`]. Since
-    /// [`COLD_SPACE`](crate::version::COLD_SPACE).
+    /// Reads a fragment whose contents no record describes → [`Reply::Digest`].
     Digest { pool: PoolId, id: FragmentId },
 }
 

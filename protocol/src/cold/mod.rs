@@ -1,4 +1,4 @@
-//! Erasure coding and compression of cold data, since [`COLD_DATA`](crate::version::COLD_DATA).
+//! Erasure coding and compression of cold data.
 //!
 //! Every write is replicated. A group's primary later moves a cold chunk into a *stripe* of immutable *fragments*, which
 //! other data servers hold.

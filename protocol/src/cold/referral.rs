@@ -1,4 +1,4 @@
-//! A primary's answer that sends a reader to the holders of fragments, since [`REFERRALS`](crate::version::REFERRALS).
+//! A primary's answer that sends a reader to the holders of fragments.
 //!
 //! Fragments are immutable, and their ids are never reused. So the bytes are those that the chunk had when the primary
 //! answered, however late they are fetched. A reader that cannot get them asks the primary again, without a referral.

@@ -101,7 +101,7 @@ pub enum Fullness {
     NearlyFull,
     /// `full_ratio`.
     Full,
-    /// The backfill limit, halfway between the two. Since [`COLD_SPACE`](crate::version::COLD_SPACE).
+    /// The backfill limit, halfway between the two.
     BackfillFull,
 }
 

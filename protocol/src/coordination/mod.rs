@@ -98,7 +98,7 @@ pub enum Op {
     Watch(Vec<u8>),
     /// → `Bytes` of a [`transaction::Failure`] if nothing was changed
     Transact(Vec<transaction::Step>),
-    /// [`Self::SetPermissions`] as a compare-and-set. Since [`PRECONDITIONS`](crate::version::PRECONDITIONS).
+    /// [`Self::SetPermissions`] as a compare-and-set.
     ReplacePermissions {
         /// Whose they are.
         subject: Subject,
@@ -130,9 +130,9 @@ pub enum Read {
     Permissions,
     /// A page of the change log.
     Changes(watch::Cursor),
-    /// The [private] names of a directory that are in use. Since [`VOLUMES`](crate::version::VOLUMES) → [`Reading::Names`]
+    /// The [private] names of a directory that are in use → [`Reading::Names`]
     PrivateNames(InodeId, Kind),
-    /// The permissions that were set on the [private] names of a directory. Since [`VOLUMES`](crate::version::VOLUMES) →
+    /// The permissions that were set on the [private] names of a directory →
     /// [`Reading::Permissions`]
     PrivatePermissions(InodeId),
 }

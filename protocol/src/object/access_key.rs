@@ -31,7 +31,7 @@ impl std::fmt::Debug for AccessKey {
     }
 }
 
-/// What an imported or append-only key has beside its [`AccessKey`]. Since [`GATEWAYS`](crate::version::GATEWAYS).
+/// What an imported or append-only key has beside its [`AccessKey`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyTerms {
     /// A random number, which tells the key from a deleted one with the same id.

@@ -2,7 +2,7 @@
 //!
 //! A bucket is a directory below the gateway's root, and an object is a regular file whose key is its path in the bucket.
 //! Each change is one transaction, which also checks its condition. No call follows a symbolic link or grants a lease, and only
-//! anonymous reads heed a mode. Since [`OBJECTS`](crate::version::OBJECTS).
+//! anonymous reads heed a mode.
 
 mod access_key;
 pub mod key;
@@ -196,16 +196,6 @@ pub enum Op {
 }
 
 impl Op {
-    /// The protocol version that a connection and the cluster need for it.
-    pub fn since(&self) -> u16 {
-        match self {
-            Self::Configure(_) | Self::CreateBucketWith(_) | Self::Expire(..) | Self::ExpireUpload(_) => {
-                crate::version::GATEWAYS
-            }
-            _ => crate::version::OBJECTS,
-        }
-    }
-
     /// Whether it only removes, and so needs no room.
     pub fn only_removes(&self) -> bool {
         use settings::Setting;
@@ -341,17 +331,6 @@ pub enum Read {
     Committed(CommittedRead),
 }
 
-impl Read {
-    /// The protocol version that a connection needs for it.
-    pub fn since(&self) -> u16 {
-        match self {
-            Self::Settings | Self::Public(_) | Self::InSnapshot(_) | Self::Committed(_) => {
-                crate::version::GATEWAYS
-            }
-            _ => crate::version::OBJECTS,
-        }
-    }
-}
 
 /// The reads that anonymous callers can make.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

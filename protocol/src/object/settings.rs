@@ -1,4 +1,4 @@
-//! A bucket's settings: CORS, public reading, expiry and tags. Since [`GATEWAYS`](crate::version::GATEWAYS).
+//! A bucket's settings: CORS, public reading, expiry and tags.
 
 use super::lifecycle;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Snapshots of directory trees, since [`SNAPSHOTS`](crate::version::SNAPSHOTS). `docs/use/SNAPSHOTS.md` has the rules.
+//! Snapshots of directory trees. `docs/use/SNAPSHOTS.md` has the rules.
 //!
 //! A snapshot's id is the revision that it shows. A request about one that is not ready gets `ESTALE`.
 
@@ -172,22 +172,6 @@ pub enum Request {
     Locate { parent: InodeId, name: EntryName },
 }
 
-impl Request {
-    /// The protocol version from which on a connection carries it.
-    pub fn version(&self) -> u16 {
-        match self {
-            Self::HoldFor { .. }
-            | Self::Enter { .. }
-            | Self::ChangeMirror { .. }
-            | Self::Mirrors { .. }
-            | Self::Locate { .. }
-            | Self::Restore(_)
-            | Self::Properties { .. }
-            | Self::SetProperties { .. } => crate::version::SAFE_BACKUPS,
-            _ => crate::version::SNAPSHOTS,
-        }
-    }
-}
 
 /// A part of a list. It may be empty although more follows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Restoring from a snapshot, since [`SAFE_BACKUPS`](crate::version::SAFE_BACKUPS).
+//! Restoring from a snapshot.
 //!
 //! The leader compares a directory with the snapshot and changes it in one transaction. It keeps no state between requests:
 //! the caller holds the list of directories that are left, and may repeat any request or start over.

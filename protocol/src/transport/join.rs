@@ -28,9 +28,10 @@ use crate::access::{JoinRequest, JoinResponse};
 use crate::fleet::DISKS_MAX;
 use crate::identity::{Fingerprint, Identity, PROVIDER, PeerIdentity, Role, Trust};
 use crate::meta::MetaError;
-use crate::version::{NEWEST, OLDEST};
 
 pub(super) const ALPN: &[u8] = b"zabfs-join/1";
+/// The version of this exchange. The servers that a machine starts negotiate their own.
+const GREETING: u16 = 22;
 /// Longest message in bytes.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
 /// Joins that one server serves at once; further ones are refused.
@@ -139,38 +140,7 @@ impl Desk {
                 identity.me().cluster
             ))
         } else {
-            (!(OLDEST..=NEWEST).contains(&version)).then(|| {
-                format!("the cluster speaks protocol versions {OLDEST} to {NEWEST} and the joining machine version {version}")
-            })
-        };
-        if let Some(why) = refusal {
-            refusals.record(address, &why);
-            return write(stream, &Greeting::Err(why)).await;
-        }
-        write(stream, &Greeting::Ok(trust.pem().to_owned())).await?;
-        let (stream, mut request) = quic.accept_bi().await.map_err(text)?;
-        let (reply, answer) = oneshot::channel();
-        let bytes = request.read_to_end(MESSAGE_BYTES_MAX).await.map_err(text)?;
-        let (request, rest) = postcard::take_from_bytes(&bytes).map_err(text)?;
-        let certificates: Vec<Vec<u8>> =
-            if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).map_err(text)? };
-        if let Err(why) = check_issuer(identity, &request, &certificates) {
-            refusals.record(address, &why);
-            return write(stream, &JoinResponse::Err(MetaError::Refused(why))).await;
-        }
-        let call = JoinCall { request, certificates, address, reply };
-        self.calls.get().ok_or("joining is off")?.send(call).await.map_err(text)?;
-        write(stream, &answer.await.map_err(text)?).await
-    }
-}
-
-fn check_issuer(identity: &Identity, request: &JoinRequest, certificates: &[Vec<u8>]) -> Result<(), String> {
-    if certificates.len() > DISKS_MAX + Role::ALL.len() {
-        return Err("no machine has so many certificates".into());
-    }
-    let is_own = |der: &Vec<u8>| match request.has_keys() {
-        true => PeerIdentity::from_certificate(der).is_ok_and(|peer| peer.cluster == identity.me().cluster),
-        false => identity.trust().has_issued(der),
+            (version != GREETING).then(|| format!("this server takes joins of version {GREETING}, and the joining machine uses {version}"))
     };
     let foreign = "this machine's certificates are not from this cluster; 'zabfs leave --force' lets it join another cluster";
     if certificates.iter().all(is_own) { Ok(()) } else { Err(foreign.into()) }
@@ -217,7 +187,7 @@ async fn send(
     let endpoint = quinn::Endpoint::client(any).map_err(|error| JoinError::Unavailable(text(error)))?;
     let joining = async {
         let quic = connect(&endpoint, address).await.map_err(JoinError::Unavailable)?;
-        let greeting: Greeting = call(&quic, &(OLDEST, authority.0)).await?;
+        let greeting: Greeting = call(&quic, &(GREETING, authority.0)).await?;
         let ca = greeting.map_err(JoinError::Mismatch)?;
         verify(&quic, &ca, authority).map_err(|why| {
             JoinError::Mismatch(format!("it is not a metadata server of the token's cluster: {why}"))

@@ -44,3 +44,10 @@ pub struct Export {
     /// Whether its znodes are served.
     pub is_served: bool,
 }
+
+impl Export {
+    /// An export with these fields.
+    pub fn new(directory: InodeId, is_served: bool) -> Self {
+        Self { directory, is_served }
+    }
+}

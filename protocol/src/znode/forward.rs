@@ -6,7 +6,7 @@
 //!
 //! Within one epoch the leader drops no request and keeps each session's order. A request of another epoch is dropped.
 //!
-//! Since [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) a server that has a new link sends its unanswered requests again.
+//! A server that has a new link sends its unanswered requests again.
 //! It waits for one receipt of the present leader first: by then it has applied whatever earlier ones committed. The present
 //! leader drops those that it has had.
 

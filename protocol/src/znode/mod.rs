@@ -139,10 +139,9 @@ pub enum Op {
         stat: Stat,
     },
     /// Makes every later revision higher than this zxid of another ensemble. For the superuser only, and alone in its list.
-    /// Since [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Outcome::Checked`]
+    /// → [`Outcome::Checked`]
     Advance(u64),
-    /// Gives a copy the zxids of its original, which revisions have [passed](Self::Advance). For the superuser only. Since
-    /// [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Outcome::Changed`]
+    /// Gives a copy the zxids of its original, which revisions have [passed](Self::Advance). For the superuser only → [`Outcome::Changed`]
     RestoreZxids {
         /// The copy.
         path: String,
@@ -210,8 +209,7 @@ pub enum Read {
     Descendants(String),
     /// The session's own ephemeral znodes whose paths start with this string → [`Reading::Paths`]
     Ephemerals(String),
-    /// The children of a path from a position on, which is empty at first. Since
-    /// [`FULL_ZOOKEEPER`](crate::version::FULL_ZOOKEEPER) → [`Reading::Page`], or [`Reading::Children`] if they are few
+    /// The children of a path from a position on, which is empty at first → [`Reading::Page`], or [`Reading::Children`] if they are few
     Page(String, String),
 }
 

@@ -49,9 +49,7 @@ pub(super) async fn check_public(call: &Call) -> Result<()> {
     }
     let read = if key.is_empty() { PublicRead::Bucket } else { PublicRead::Target(key) };
     match call.bucket.read(Read::Public(read)).await {
-        Err(fault) if fault.is(Refusal::NotPublic) || fault.is(Refusal::NeedsUpgrade) => {
-            Err(unsupported().into())
-        }
+        Err(fault) if fault.is(Refusal::NotPublic) => Err(unsupported().into()),
         result => result.map(drop),
     }
 }

@@ -92,10 +92,7 @@ impl Expiry {
         };
         bucket.uploads(take).await?;
         for id in due {
-            match bucket.change_fully(Op::ExpireUpload(id.clone())).await {
-                Err(fault) if fault.is(Refusal::NeedsUpgrade) => bucket.change_fully(Op::Abort(id)).await?,
-                result => result?,
-            }
+            bucket.change_fully(Op::ExpireUpload(id)).await?;
         }
         Ok(())
     }

@@ -171,10 +171,7 @@ impl Bucket {
 
     pub(crate) async fn read(&self, read: Read) -> Result<Reading> {
         if matches!(self.caller, Caller::Background) {
-            match self.store.objects.read(self.context.clone(), committed(read.clone())).await {
-                Err(Failure::Refused(Refusal::NeedsUpgrade)) => {}
-                result => return Ok(result?),
-            }
+            return Ok(self.store.objects.read(self.context.clone(), committed(read)).await?);
         }
         let Some(_turn) = self.turn().await else {
             return self.ask(false, |context| self.store.objects.read(context, read.clone())).await;
@@ -188,10 +185,7 @@ impl Bucket {
             Read::Public(_) | Read::Confirm(_) => read,
             _ => return Err(Refusal::NotPublic.into()),
         };
-        match self.store.objects.read(self.context.clone(), read).await {
-            Err(Failure::Refused(Refusal::NeedsUpgrade)) => Err(Refusal::NotPublic.into()),
-            result => Ok(result?),
-        }
+        Ok(self.store.objects.read(self.context.clone(), read).await?)
     }
 
     /// Repeats a change that takes several transactions.

@@ -39,7 +39,7 @@ impl Bucket {
             Ok(Reading::Object(object, inline)) => (*object, inline, None),
             Ok(Reading::InSnapshot(object, within)) => (*object, None, Some(within)),
             Ok(_) => return Err(Fault::unexpected()),
-            Err(Fault::Refused(Refusal::InvalidKey | Refusal::NeedsUpgrade)) => {
+            Err(Fault::Refused(Refusal::InvalidKey)) => {
                 return Err(Refusal::NoSuchKey.into());
             }
             Err(fault) => return Err(fault),

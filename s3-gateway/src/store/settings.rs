@@ -67,13 +67,9 @@ impl Store {
 
 impl Bucket {
     pub(crate) async fn settings(&self) -> Result<Settings> {
-        match self.read(Read::Settings).await {
-            Ok(Reading::Settings(settings)) => Ok(*settings),
-            Ok(_) => Err(Fault::unexpected()),
-            Err(fault) if fault.is(Refusal::NeedsUpgrade) => {
-                self.read(Read::Bucket).await.map(|_| Settings::default())
-            }
-            Err(fault) => Err(fault),
+        match self.read(Read::Settings).await? {
+            Reading::Settings(settings) => Ok(*settings),
+            _ => Err(Fault::unexpected()),
         }
     }
 

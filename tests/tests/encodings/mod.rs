@@ -1,4 +1,4 @@
-//! The wire encodings of protocol versions 22 to 26, which released processes speak, and of the messages that are stored.
+//! The wire encodings of protocol version 26, which the release before speaks, and of the messages that are stored.
 //!
 //! `tests/released/README.md` says how they were recorded. A failure here means that a rolling upgrade would break.
 
@@ -29,42 +29,15 @@ fn assert_recorded(file: &str, messages: &[Message]) {
     assert!(recording.lines().count() > 200, "the recording {file} is incomplete");
 }
 
-fn assert_unchanged(version: u16) {
-    assert_recorded(&format!("protocol-{version}.txt"), &messages());
-}
-
 #[test]
 fn messages_of_protocol_26_are_unchanged() {
-    assert_unchanged(26);
+    assert_recorded("protocol-26.txt", &messages());
 }
 
 /// These outlive every protocol version.
 #[test]
 fn messages_that_are_stored_are_unchanged() {
     assert_recorded("32d40bd1/stored-types.txt", &stored_types());
-}
-
-#[test]
-fn messages_of_protocol_22_are_unchanged() {
-    assert_unchanged(22);
-}
-
-#[test]
-fn messages_of_protocol_23_are_unchanged() {
-    assert_unchanged(23);
-    assert_eq!(protocol::version::Version::own().negotiate(&protocol::version::Version::up_to(23)), Ok(23));
-}
-
-#[test]
-fn messages_of_protocol_24_are_unchanged() {
-    assert_unchanged(24);
-    assert_eq!(protocol::version::Version::own().negotiate(&protocol::version::Version::up_to(24)), Ok(24));
-}
-
-#[test]
-fn messages_of_protocol_25_are_unchanged() {
-    assert_unchanged(25);
-    assert_eq!(protocol::version::Version::own().negotiate(&protocol::version::Version::up_to(25)), Ok(25));
 }
 
 #[test]

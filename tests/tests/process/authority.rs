@@ -177,13 +177,9 @@ fn by_hand(scene: &Scene) -> anyhow::Result<()> {
         r#"zabfs() {{ '{}' "$@"; }}
         export ZABFS_DIR='{}'
         fails() {{ local message=$1; shift; if "$@" 2>error; then false; else grep -q "$message" error || {{ cat error; false; }}; fi; }}
-        head -c 300000 /dev/urandom | tee data >mnt/file; sync mnt/file; mkdir far old
+        head -c 300000 /dev/urandom | tee data >mnt/file; sync mnt/file; mkdir far
         zabfs cert issue --dir "$ZABFS_DIR" --role client --name far --read-only; cp -r "$ZABFS_DIR/far/tls" copy; cp -r copy first
         zabfs mount far --identity copy
-        ZABFS_MAX_PROTOCOL=25 zabfs mount old
-
-        fails '(client runs zabfs' zabfs cert rotate-ca --timeout 3
-        zabfs umount old
         fails '(far does not have its new files)' zabfs cert rotate-ca --timeout 2
         cp "$ZABFS_DIR"/far/tls/*.pem copy
         until [ $(grep -c BEGIN "$ZABFS_DIR/far/tls/ca.pem") = 1 ]; do fails 'is unfinished' zabfs cert rotate-ca --timeout 1; done

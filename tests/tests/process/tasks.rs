@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Context, anyhow, ensure};
 use cluster_tests::programs::workspace;
+use protocol::version::OLDEST;
 
 use crate::Row;
 use crate::hosts::{Host, Site};
@@ -202,8 +203,12 @@ touch zabfs_0.1.4_amd64.deb
 
 fn upgrade(host: &Host) -> anyhow::Result<()> {
     let [back_up, restart, finish, remount] = blocks(UPGRADES, "Rolling upgrade")?;
-    let is_old = || Ok::<_, anyhow::Error>(host.run("zabfs upgrade status")?.contains("is at protocol 24"));
-    host.serve("env ZABFS_MAX_PROTOCOL=24 zabfs bootstrap")?;
+    let is_old = || {
+        Ok::<_, anyhow::Error>(
+            host.run("zabfs upgrade status")?.contains(&format!("is at protocol {OLDEST}")),
+        )
+    };
+    host.serve(&format!("env ZABFS_MAX_PROTOCOL={OLDEST} zabfs bootstrap"))?;
     host.run("echo 'node1:/ /mnt zabfs _netdev,nofail 0 0' >/etc/fstab; umount /mnt; mount /mnt")?;
     host.run("echo kept >/mnt/file; sync /mnt/file")?;
     host.run(&back_up)?;

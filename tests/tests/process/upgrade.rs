@@ -75,7 +75,6 @@ fn rolling_upgrade(scene: &Scene) -> anyhow::Result<()> {
     write_files(&second, FILES)?;
     let load = Load::start(&first, &scene.scratch("load")?, scene.seed())?;
     load.wait_for_files(3, LIMIT)?;
-    refused(&cluster, "upgrade finish", "upgrade the metadata servers first")?;
 
     // In no convenient order: old and new meet in every role.
     cluster.set_arguments(&[])?;
@@ -89,8 +88,6 @@ fn rolling_upgrade(scene: &Scene) -> anyhow::Result<()> {
     verify_files(&second, FILES)?;
     wait_for_versions(&cluster, OLDEST, &[NEWEST, NEWEST, NEWEST, NEWEST, NEWEST, OLDEST, OLDEST, NEWEST])?;
     refused(&cluster, "upgrade finish", &format!("data server 3 speaks protocol versions up to {OLDEST}"))?;
-    refused(&cluster, "config set pg_autoscale on", "zabfs upgrade finish")?;
-    refused(&cluster, "pool set data erasure=2+1", "zabfs upgrade finish")?;
 
     // Until the upgrade is finished, a server can go back.
     for arguments in [&[capped.as_str()][..], &[]] {
@@ -101,7 +98,6 @@ fn rolling_upgrade(scene: &Scene) -> anyhow::Result<()> {
     wait_until("the upgrade to be finished", LIMIT, || {
         run(&cluster, "upgrade finish").map_err(|error| format!("{error:#}"))
     })?;
-    run(&cluster, "config set pg_autoscale on")?;
     load.wait_for_progress(LIMIT)?;
     wait_for_versions(&cluster, NEWEST, &[NEWEST, NEWEST, NEWEST, NEWEST, NEWEST, NEWEST, OLDEST, NEWEST])?;
 

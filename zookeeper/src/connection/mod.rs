@@ -164,10 +164,6 @@ impl Connection {
         }
     }
 
-    pub(crate) fn begin_renewals(&mut self, now: u64) {
-        self.renewed_at = now;
-    }
-
     fn is_output_full(&self) -> bool {
         self.output.len() >= OUTPUT_BYTES_MAX + self.listed_bytes
     }
@@ -279,9 +275,7 @@ impl Connection {
                 self.refuse("it sent no handshake in time", shared, now);
             }
             Phase::Closed if now >= self.since + CLOSE_TIMEOUT_MS => self.output = Buffer::default(),
-            _ if shared.forwarder.asks_for_renewals && self.is_unconfirmed(now) => {
-                self.refuse(UNCONFIRMED, shared, now)
-            }
+            _ if self.is_unconfirmed(now) => self.refuse(UNCONFIRMED, shared, now),
             _ => self.report_if_heard(shared, now),
         }
     }

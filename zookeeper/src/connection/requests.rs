@@ -42,10 +42,10 @@ impl Connection {
             self.forward_handshake(context);
         }
         let has_leader = context.shared.forwarder.has_leader();
-        let Some(session) = self.session().filter(|_| has_leader || terms.has_renewals) else {
+        let Some(session) = self.session() else {
             return Ok(false);
         };
-        if context.shared.forwarder.asks_for_renewals && self.is_unconfirmed(context.now) {
+        if self.is_unconfirmed(context.now) {
             return Err(UNCONFIRMED);
         }
         let mut cost = 0;

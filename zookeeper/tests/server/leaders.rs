@@ -1,4 +1,4 @@
-//! Connections across changes of leader, where leaders confirm renewals.
+//! Connections across changes of leader.
 
 use crate::fixture::Fixture;
 use protocol::znode::forward::Request;
@@ -6,8 +6,6 @@ use zookeeper::codes::xid;
 
 fn renewing() -> Fixture {
     let mut fixture = Fixture::new();
-    fixture.tree.terms.has_renewals = true;
-    fixture.set_leader(Some(1));
     fixture.put("/a", "");
     fixture
 }

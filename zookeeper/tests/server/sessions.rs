@@ -2,7 +2,7 @@ use crate::fixture::Fixture;
 use protocol::SessionId;
 use protocol::znode::forward::{Answer, Request};
 use zookeeper::codes::{error, opcode, xid};
-use zookeeper::limits::{LEADERLESS_TIMEOUT_MS, RECEIPT_TIMEOUT_MS, TICK_MS};
+use zookeeper::limits::{RECEIPT_TIMEOUT_MS, TICK_MS};
 
 #[test]
 fn timeouts_are_clamped_and_passwords_differ() {
@@ -67,27 +67,6 @@ fn close_is_answered_with_its_receipt_although_the_session_ended_earlier() {
 }
 
 #[test]
-fn a_leader_change_closes_only_connections_with_a_write_under_way() {
-    let mut f = Fixture::new();
-    let (writer, idle) = (f.connect(), f.connect());
-    f.send_set(writer, 1, "/a", "");
-    f.set_leader(None);
-    f.ping(idle);
-    f.send_set(idle, 1, "/b", "");
-    f.advance(LEADERLESS_TIMEOUT_MS - 1);
-    assert!(f.server.is_finished(writer) && f.xids(idle).is_empty() && f.forwarded().is_empty());
-
-    f.set_leader(Some(2));
-    f.execute_all();
-    assert_eq!(f.xids(idle), [xid::PING, 1]);
-    assert!(f.heard.contains(&SessionId(2)));
-
-    f.set_leader(None);
-    f.advance(LEADERLESS_TIMEOUT_MS);
-    assert!(f.server.is_finished(idle));
-}
-
-#[test]
 fn only_sessions_that_send_something_are_reported() {
     let mut f = Fixture::new();
     let (_silent, active) = (f.connect(), f.connect());
@@ -106,7 +85,13 @@ fn a_snapshot_or_a_lost_request_closes_connections() {
     let mut f = Fixture::new();
     let (writer, idle) = (f.connect(), f.connect());
     f.send_set(writer, 1, "/a", "");
-    f.advance(RECEIPT_TIMEOUT_MS);
+    for _ in 0..RECEIPT_TIMEOUT_MS / 1000 {
+        assert!(!f.server.is_finished(writer));
+        [writer, idle].into_iter().for_each(|id| f.ping(id));
+        f.advance(1000);
+        f.forwarded();
+        f.server.handle_renewed(f.renewal.unwrap(), f.now);
+    }
     assert!(f.server.is_finished(writer) && !f.server.is_finished(idle));
     f.server.handle_snapshot(f.now);
     assert!(f.server.is_finished(idle));

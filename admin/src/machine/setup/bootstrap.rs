@@ -109,9 +109,7 @@ impl Bootstrap {
         };
         service::until_all_serve(facts)?;
         configure(CACHE, "full")?;
-        if Version::own().newest >= version::BLOCK_MOUNTS {
-            configure(FUSEBLK, "on")?;
-        }
+        configure(FUSEBLK, "on")?;
         let mut enabling = Enabling {
             authority: authority(facts)?,
             issued: self.holders().into(),
@@ -120,7 +118,7 @@ impl Bootstrap {
         };
         facts.cluster().order(Order::Enable(enabling))?;
         // A backup from before would lack the authority.
-        if Version::own().newest >= version::FLEET { configure(BACKUP_INTERVAL, "1h") } else { Ok(()) }
+        configure(BACKUP_INTERVAL, "1h")
     }
 
     fn report(&self, facts: &Facts) -> Plan {

@@ -136,10 +136,7 @@ impl Run<'_> {
         let (lock, place) = (self.lock().await?, Place::of_job(name));
         rules::check_directory(name, place.directory(catalog).await?.as_deref(), &path)?;
         // A job that never succeeds becomes late too.
-        ensure!(
-            place.change(catalog, MirrorChange::Begin { directory, late_after: *late_after }).await?,
-            "jobs need a finished upgrade: run 'zabfs upgrade finish'"
-        );
+        place.change(catalog, MirrorChange::Begin { directory, late_after: *late_after }).await?;
         let prefix = name.snapshot_prefix();
         self.delete(|name| name.starts_with(prefix.as_bytes())).await?;
         Ok((lock, Mountpoint::prepare(&mountpoint, at.is_none())?))
@@ -218,7 +215,7 @@ impl Run<'_> {
         // The record may have been forgotten meanwhile.
         let begin = MirrorChange::Begin { directory: snapshot.directory, late_after: self.job.late_after };
         place.change(self.catalog, begin).await?;
-        place.change(self.catalog, MirrorChange::Succeed).await.map(drop)
+        place.change(self.catalog, MirrorChange::Succeed).await
     }
 
     /// Deletes the snapshots with matching names. One that another holder keeps is left to a later run.

@@ -81,11 +81,9 @@ impl Mirror {
         // A mirror that never succeeds becomes late too. A mistaken run must not change another directory's record.
         let is_own =
             opened.snapshots().iter().all(|has| (has.cluster, has.directory) == (catalog.cluster, directory));
-        let suffix = if is_own && !place.change(catalog, begin.clone()).await? {
-            place.suffix()
-        } else {
-            String::new()
-        };
+        if is_own {
+            place.change(catalog, begin.clone()).await?;
+        }
         // A target that has received a stream needs a snapshot that no mirror holds.
         let needed = opened.snapshots();
         for base in snapshots.iter().filter(|old| {
@@ -95,8 +93,7 @@ impl Mirror {
         }
         snapshots.retain(|old| old.name.as_bytes().starts_with(prefix.as_bytes()));
         delete_unused(catalog, &mut snapshots, &opened).await;
-        let new =
-            catalog.take(&self.directory, format!("{prefix}{}{suffix}", now()).as_bytes(), true).await?;
+        let new = catalog.take(&self.directory, format!("{prefix}{}", now()).as_bytes(), true).await?;
         let mut goal = Goal::new(catalog.label(&new), available);
         goal.repair = self.repair;
         let (opened, updated) = opened.update_on_thread(catalog.reader.clone(), goal, reporter()).await?;
@@ -109,7 +106,7 @@ impl Mirror {
             self.verify(catalog, &new).await?;
         }
         place.change(catalog, begin).await?;
-        place.change(catalog, MirrorChange::Succeed).await.map(drop)
+        place.change(catalog, MirrorChange::Succeed).await
     }
 
     /// Refuses an unmarked directory where a mirror `was_here`: that is what an unmounted disk leaves.

@@ -1,4 +1,4 @@
-//! The cluster's records of its mirrors and jobs, and `zabfs snapshot mirrors`. Until an upgrade is finished there are none.
+//! The cluster's records of its mirrors and jobs, and `zabfs snapshot mirrors`.
 
 use crate::admin_client::WRONG_KIND;
 use crate::snapshot_command::catalog::Catalog;
@@ -58,24 +58,19 @@ impl Place {
     pub(super) async fn has_succeeded(&self, catalog: &Catalog, snapshots: &[Snapshot]) -> Result<bool> {
         let is_here =
             |mirror: &Mirror| path_of(&mirror.place) == path_of(&self.0) && mirror.succeeded.is_some();
-        let suffix = self.suffix();
+        // A cluster without records has put this at the end of the names of the mirror's snapshots.
+        let suffix = format!("-at-{:08x}", protocol::crc32c::crc32c(path_of(&self.0)));
         Ok(snapshots.iter().any(|snapshot| snapshot.name.as_bytes().ends_with(suffix.as_bytes()))
             || all(catalog).await?.iter().any(is_here))
     }
 
-    /// While the cluster keeps no records, the names of a mirror's snapshots end with this.
-    pub(super) fn suffix(&self) -> String {
-        format!("-at-{:08x}", protocol::crc32c::crc32c(path_of(&self.0)))
-    }
-
-    /// Returns whether the cluster keeps records.
     pub(in crate::snapshot_command) async fn change(
         &self,
         catalog: &Catalog,
         change: MirrorChange,
-    ) -> Result<bool> {
+    ) -> Result<()> {
         let changed = catalog.meta.snapshot(Request::ChangeMirror { place: self.0.clone(), change }).await;
-        changed.map(|reply| reply != Reply::NeedsUpgrade).context("cannot record the mirror in the cluster")
+        changed.map(drop).context("cannot record the mirror in the cluster")
     }
 }
 
@@ -91,7 +86,6 @@ async fn all(catalog: &Catalog) -> Result<Vec<Mirror>> {
                 all.extend(page.items);
                 next = page.next;
             }
-            Reply::NeedsUpgrade => {}
             _ => bail!(WRONG_KIND),
         }
     }

@@ -56,15 +56,9 @@ impl<'a> Host<'a> {
         self.safeties.last().map(|safety| safety.id)
     }
 
-    /// Until an upgrade is finished, a snapshot has only one hold. One that was there before this run stays.
     async fn hold(&self, snapshot: &Snapshot, is_held: bool) -> Result<()> {
-        let is_foreign = snapshot.id == self.snapshot.id && snapshot.is_held;
-        match self.holder {
-            Some(holder) if !self.catalog.hold(snapshot, holder, is_held).await? && !is_foreign => {
-                self.catalog.set_held(snapshot, is_held).await
-            }
-            _ => Ok(()),
-        }
+        let Some(holder) = self.holder else { return Ok(()) };
+        self.catalog.hold(snapshot, holder, is_held).await
     }
 
     /// The restore has succeeded.

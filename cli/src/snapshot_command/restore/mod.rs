@@ -1,7 +1,7 @@
 //! `zabfs snapshot restore`.
 
+mod copy;
 mod host;
-mod older;
 
 use super::catalog::Catalog;
 use super::{Named, connect};
@@ -19,7 +19,6 @@ use protocol::coordination::watch::{is_within, join, normalize};
 use protocol::meta::{MetaReply, ReadOp};
 use protocol::snapshot::Snapshot;
 use protocol::text::{escape, escape_path};
-use protocol::version::SAFE_BACKUPS;
 use protocol::{EntryName, Errno, InodeId};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -75,11 +74,12 @@ impl Restore {
         };
         let mut host = Host::new(catalog, (&snapshot, inode), &place, self.to.is_some()).await?;
         let restore = async {
-            let Some(cause) = self.needs_library(catalog).await else {
+            if self.to.is_none() || catalog.meta.is_administrator() {
                 let options = self.options(&snapshot, [&source, &place], host.safety())?;
                 return backup::restore::run(catalog.reader.clone(), &options, &mut host).await;
-            };
-            ensure!(!self.dry_run && !self.no_snapshot, "--dry-run and --no-snapshot do not work {cause}");
+            }
+            let cause = "without an administrator's certificate";
+            ensure!(!self.dry_run, "--dry-run does not work {cause}");
             eprintln!(
                 "zabfs: warning: {cause}, nothing is checked first, and znodes' ACLs, S3 headers and flags are not restored"
             );
@@ -102,15 +102,6 @@ impl Restore {
             println!("{} is as in snapshot {}.", escape(&place), catalog.label(&snapshot));
         }
         Ok(())
-    }
-
-    /// Why the servers cannot do it.
-    async fn needs_library(&self, catalog: &Catalog) -> Option<&'static str> {
-        if catalog.meta.leader_version().await < SAFE_BACKUPS {
-            return Some("until the metadata leader is upgraded");
-        }
-        (self.to.is_some() && !catalog.meta.is_administrator())
-            .then_some("without an administrator's certificate")
     }
 
     fn options(

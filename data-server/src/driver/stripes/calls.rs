@@ -93,14 +93,6 @@ pub(super) async fn call(
     }
     let calling = async {
         let client = driver.stripes.holders.client(driver, to).await?;
-        match &mut request {
-            _ if client.connection().version() >= version::COLD_SPACE => {}
-            Request::Put { allowance: allowance @ Allowance::Backfill, .. } => {
-                *allowance = Allowance::Ordinary
-            }
-            Request::Digest { .. } => return Err("it has to be upgraded first".to_owned()),
-            _ => {}
-        }
         let answer = timeout(CALL_TIMEOUT, client.call(&request, payload)).await;
         // A put that is still on its way must not arrive after its deletion.
         let answer = answer.inspect_err(|_| client.connection().close("a call has timed out"));

@@ -68,9 +68,6 @@ pub(super) fn note_stripes(driver: &Driver, pool: PoolId) {
 
 /// Ends with the connection. Heartbeats, not these calls, decide whether the leader is lost.
 pub(super) async fn follow_orders(driver: &Driver, connection: &Connection) -> Result<(), String> {
-    if connection.version() < version::COLD_DATA {
-        return Ok(());
-    }
     let calls = RpcClient::<Call, Response>::new(connection, channel_kind::CALLS);
     loop {
         let request = call::Request::Monitor(monitor::Request::Cold(Request::Report(report(driver))));

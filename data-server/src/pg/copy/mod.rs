@@ -126,8 +126,6 @@ pub(super) struct LocalCopy {
     pub(super) ages: Ages,
     /// To be told outside.
     pub(super) newborn: Option<Newborn>,
-    /// No older release will open the store.
-    pub(super) splits_in_steps: bool,
     moving: Option<Moving>,
     reached: Reached,
     /// Not yet written, oldest first.
@@ -161,7 +159,6 @@ impl LocalCopy {
             has_stripes: false,
             ages: Ages::default(),
             newborn: None,
-            splits_in_steps: false,
             moving: None,
             reached: Reached::default(),
             marks: VecDeque::new(),

@@ -125,10 +125,7 @@ impl LocalCopy {
         all: Moving,
         ops: &mut Vec<Op>,
     ) -> Result<Option<Moving>, StoreError> {
-        let mut left = all.step(cx, ops)?;
-        while let Some(moving) = left.filter(|_| !self.splits_in_steps) {
-            left = moving.step(cx, ops)?;
-        }
+        let left = all.step(cx, ops)?;
         ops.extend(left.map(Moving::keep));
         Ok(left)
     }

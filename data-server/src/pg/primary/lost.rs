@@ -22,8 +22,7 @@ impl Peer {
     /// Whether repairs have stopped waiting for it. They never do where a group can only write at its full size.
     pub(super) fn is_absent(&self, g: &Group, now: Tick) -> bool {
         let timeout_ms = ABSENT_AFTER_GRACES * g.settings.grace_ms;
-        g.copies_lost_blocks
-            && g.view.min_size < g.view.size
+        g.view.min_size < g.view.size
             && matches!(self.stage, Stage::Probing(_))
             && self.unanswered_since.is_some_and(|since| now.since(since) >= timeout_ms)
     }
@@ -42,8 +41,7 @@ impl Primary {
         if self.awaited_undoers(g).next().is_some() {
             return BTreeSet::new();
         }
-        let is_filled =
-            |peer: &&Peer| g.copies_lost_blocks && peer.stage == Stage::Streaming && peer.fill.is_some();
+        let is_filled = |peer: &&Peer| peer.stage == Stage::Streaming && peer.fill.is_some();
         let is_complete = |peer: &&Peer| match peer.role {
             PeerRole::Certain => peer.fill.is_none() && !peer.is_absent(g, now),
             PeerRole::Uncertain | PeerRole::Learner => peer.is_whole(),

@@ -223,15 +223,9 @@ impl Primary {
             {
                 run.undecided += 1;
             }
-            // No new member is complete without these bytes, so that the group may wait for them in vain.
-            let hint = if self.has_quorum(g) || g.copies_lost_blocks {
-                ""
-            } else {
-                ", after 'zabfs pool set NAME min_size=1', as this group takes no writes before another replica is complete"
-            };
             tracing::error!(
                 "placement group {}: no replica has valid bytes of chunk {chunk} of inode {} at {offset}; start the data \
-                 servers that are down, or else restore the file from a backup or remove it{hint}",
+                 servers that are down, or else restore the file from a backup or remove it",
                 g.copy.pg,
                 inode.0
             );

@@ -35,9 +35,8 @@ impl Doubt {
 
 impl Peer {
     /// Whether it has answered with a complete copy, and the metadata leader has not ruled it out.
-    pub(super) fn may_be_reinstated(&self, g: &Group) -> bool {
-        g.reinstates
-            && (self.role, self.stage, self.is_ruled_out) == (PeerRole::Uncertain, Stage::Parked, false)
+    pub(super) fn may_be_reinstated(&self) -> bool {
+        (self.role, self.stage, self.is_ruled_out) == (PeerRole::Uncertain, Stage::Parked, false)
             && self.status.as_ref().is_some_and(|status| status.fill.is_none())
     }
 }
@@ -48,7 +47,7 @@ impl Primary {
         let is_silent = |peer: &Peer| matches!(peer.stage, Stage::Idle | Stage::Probing(_));
         let could = move |peer: &&Peer| match peer.role {
             PeerRole::Certain => is_silent(peer),
-            PeerRole::Uncertain => !self.has_quorum(g) && (is_silent(peer) || peer.may_be_reinstated(g)),
+            PeerRole::Uncertain => !self.has_quorum(g) && (is_silent(peer) || peer.may_be_reinstated()),
             PeerRole::Learner => false,
         };
         let window_start = g.copy.head().sequence.saturating_sub(g.settings.window_ops as u64);
@@ -79,7 +78,7 @@ impl Primary {
     }
 
     pub(in crate::pg) fn wanted_reinstatement(&self, g: &Group) -> Option<Reinstatement> {
-        let may_be = |peer: &&Peer| peer.may_be_reinstated(g);
+        let may_be = |peer: &&Peer| peer.may_be_reinstated();
         let peer = match self.phase {
             // An active primary parks a member only if it cannot read what that lacks.
             Phase::Active | Phase::Broken => self.peers.values().find(may_be),
@@ -90,7 +89,7 @@ impl Primary {
 
     /// The member may lack acknowledged writes: it is backfilled from its next answer on.
     pub(in crate::pg) fn rule_out(&mut self, g: &mut Group, server: DataServerId, now: Tick) {
-        if let Some(peer) = self.peers.get_mut(&server).filter(|peer| peer.may_be_reinstated(g)) {
+        if let Some(peer) = self.peers.get_mut(&server).filter(|peer| peer.may_be_reinstated()) {
             peer.is_ruled_out = true;
             self.last_link += 1;
             peer.restart(g, self.last_link, now);

@@ -68,7 +68,7 @@ impl Primary {
             self.resign(g);
         } else if brought == BroughtUp::Damaged
             && let Some(peer) = self.peers.get_mut(&of)
-            && (has_quorum || !peer.may_be_reinstated(g))
+            && (has_quorum || !peer.may_be_reinstated())
             && let Some(status) = peer.status.clone()
         {
             // The object that cannot be read here is copied once it is repaired.

@@ -92,9 +92,6 @@ fn busy(seed: u64, faults: Faults) -> World {
     ];
     world.begin_cold(hosts, choices[(seed % 7 % 3) as usize].clone());
     world.cold().choices = choices;
-    if seed % 11 == 10 {
-        world.cluster_version = protocol::version::COLD_SPACE - 1;
-    }
     world.begin_snapshots();
     file(&mut world).may_be_coded = true;
     world

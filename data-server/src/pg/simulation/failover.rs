@@ -40,7 +40,7 @@ impl Trio {
             let (me, mut store) =
                 (Me { server: DataServerId(id), store: StoreUuid(1), incarnation: 1 }, SimStore::default());
             let mut replica = Replica::load(PG, me, Settings::default(), &mut store).expect("an empty store");
-            replica.set_primary_lease(Tick(LEASE_END), true);
+            replica.set_primary_lease(Tick(LEASE_END));
             (id, (replica, store))
         };
         let (in_flight, delayed, replies, proposals) = Default::default();
@@ -151,7 +151,7 @@ fn a_new_primary_lease_releases_what_waits_and_the_wait_is_bounded() {
     (0..=most).for_each(|token| trio.read(token));
     assert_eq!(trio.replies, [(most, Err(DataError::Overloaded))].into());
     trio.step(1, |replica, cx| {
-        replica.set_primary_lease(Tick(2 * LEASE_END), true);
+        replica.set_primary_lease(Tick(2 * LEASE_END));
         replica.handle_tick(cx);
     });
     assert_eq!(trio.served().len() as u64, most);
@@ -175,17 +175,13 @@ fn an_unreachable_member_is_dropped_sooner_than_a_slow_one() {
 }
 
 #[test]
-fn a_successor_waits_for_the_session_of_a_predecessor_that_may_be_older() {
-    for (all_have_primary_leases, waits_ms) in
-        [(true, UNRESPONSIVE_MS), (false, Settings::default().grace_ms)]
-    {
-        let mut trio = Trio::new();
-        trio.delayed = [1].into();
-        trio.step(2, |replica, cx| {
-            replica.set_primary_lease(Tick(LEASE_END), all_have_primary_leases);
-            replica.handle_link(cx, DataServerId(1), false);
-            replica.handle_view(cx, view(6, 2, false));
-        });
-        assert_eq!(trio.until_proposal(2), (waits_ms, PgChange::Drop(DataServerId(1))));
-    }
+fn a_successor_waits_for_the_primary_lease_of_its_predecessor() {
+    let mut trio = Trio::new();
+    trio.delayed = [1].into();
+    trio.step(2, |replica, cx| {
+        replica.set_primary_lease(Tick(LEASE_END));
+        replica.handle_link(cx, DataServerId(1), false);
+        replica.handle_view(cx, view(6, 2, false));
+    });
+    assert_eq!(trio.until_proposal(2), (UNRESPONSIVE_MS, PgChange::Drop(DataServerId(1))));
 }

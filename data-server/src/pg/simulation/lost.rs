@@ -120,17 +120,6 @@ fn members_that_take_turns_do_not_complete_a_group_with_lost_blocks() {
     }
 }
 
-#[test]
-fn an_older_cluster_is_sent_no_lost_blocks() {
-    let (mut world, primary, others) = with_large_object(0);
-    world.cluster_version = protocol::version::LOST_BLOCKS - 1;
-    rot(&mut world, primary, 0);
-    others.into_iter().for_each(|other| world.destroy(other));
-    assert!(!world.run_until(60_000, |world| !promoted(world).is_empty()));
-    world.cluster_version += 1;
-    await_promotion(&mut world, 0);
-}
-
 /// The member has missed writes to the object, or a truncation of its file.
 #[test]
 fn a_fill_does_not_replace_the_last_valid_bytes() {

@@ -125,15 +125,3 @@ fn a_member_that_lost_power_is_filled() {
         check(&mut world, seed);
     }
 }
-
-#[test]
-fn a_primary_that_does_not_know_the_clusters_version_yet_rolls_back_too() {
-    let (mut world, primary, [away, dropped]) = with_two_members(0);
-    world.stop(away, false, Some(5000));
-    write_and_rot(&mut world, primary, 0);
-    world.take_over_without(away);
-    world.cluster_version = 0;
-    world.destroy(dropped);
-    await_repair(&mut world, 100_000, 0);
-    assert_rolled_back(&world, primary, 0);
-}

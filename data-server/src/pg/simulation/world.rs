@@ -262,7 +262,6 @@ pub(super) struct World {
     pub(super) coverage: Coverage,
     /// Directions in which links are silent, and until when.
     silent: BTreeMap<(DataServerId, DataServerId), u64>,
-    pub(super) cluster_version: u16,
     /// So many of the next answers to repairs are damaged on their way.
     pub(super) garbled_answers: u32,
     /// Tell everything (`TRACE=1` in the environment).
@@ -327,7 +326,6 @@ impl World {
             digest: 0xcbf2_9ce4_8422_2325,
             coverage: Coverage::default(),
             silent: BTreeMap::new(),
-            cluster_version: protocol::version::NEWEST,
             garbled_answers: 0,
             trace: std::env::var("TRACE").is_ok(),
             is_lossless: false,
@@ -446,7 +444,7 @@ impl World {
 
     /// Lets a replica do something, and does what it wants.
     fn with(&mut self, server: DataServerId, pg: PgId, act: impl FnOnce(&mut Replica, &mut Context<'_>)) {
-        let (now, version, shared) = (self.now, self.cluster_version, self.shared(server));
+        let (now, shared) = (self.now, self.shared(server));
         let node = self.node(server);
         let Some(mut replica) = node.replicas.remove(&pg) else { return };
         let mut outputs = Vec::new();
@@ -459,8 +457,6 @@ impl World {
         let short = |replica: &Replica| {
             replica.is_active() && replica.certain_members() < replica.group.view.min_size
         };
-        replica.enable_reinstatements();
-        replica.set_cluster_version(version);
         shared.iter().for_each(|shared| replica.share_cold(shared));
         let before = short(&replica).then(|| replica.position());
         act(&mut replica, &mut cx);

@@ -247,7 +247,7 @@ impl Behind {
         &mut self,
         now: Duration,
         attachment: u64,
-        (batched, terms): (&Batched, Option<&Terms>),
+        (batched, terms): (&Batched, &Terms),
     ) -> Committed {
         assert!(std::mem::take(&mut self.stream.is_in_flight), "only a batch in flight is answered");
         let pending = self.stream.sealed.pop_front().expect("it is in flight");
@@ -265,12 +265,10 @@ impl Behind {
             self.forgotten += 1;
         }
         let (at, recalled) = ((attachment, batched.stamp.number), std::mem::take(&mut self.early_recalls));
-        self.has_terms = terms.is_some();
-        self.follow_staging(terms.and_then(|terms| terms.staging.as_ref()));
+        self.follow_staging(terms.staging.as_ref());
         for (index, grant) in batched.grants.iter().enumerate() {
             let inode = grant.attr.inode;
-            let mut lease =
-                Lease::new(now, at, grant.clone(), terms.and_then(|terms| terms.grants.get(index)));
+            let mut lease = Lease::new(now, at, grant.clone(), terms.grants.get(index));
             if let Some(new) = pending.created.filter(|new| new.inode == inode) {
                 lease.brief_until = now + BRIEF_FOR;
                 lease.is_fresh = lease.attr.size == 0 && lease.inline.is_some();
@@ -282,7 +280,7 @@ impl Behind {
                 self.give_up(inode, true);
             }
         }
-        self.allowances.renew(terms.map_or(&[], |terms| &terms.allowances));
+        self.allowances.renew(&terms.allowances);
         for inode in &batched.gone {
             self.make_room(0);
             self.append_return(*inode);
@@ -328,7 +326,7 @@ impl Behind {
                 }
             });
             // The next grant tells what the copy has lost.
-            if targets.changes_xattr() && self.has_terms && item.attr.kind == FileKind::Directory {
+            if targets.changes_xattr() && item.attr.kind == FileKind::Directory {
                 self.give_up(item.attr.inode, true);
             }
         }

@@ -175,8 +175,6 @@ pub(crate) struct Behind {
     leases: BTreeMap<InodeId, Box<Lease>>,
     bytes: usize,
     stream: Stream,
-    /// The leader's last answer came with terms.
-    has_terms: bool,
     allowances: Allowances,
     staging: Staging,
     policy: Policy,

@@ -188,7 +188,7 @@ impl Behind {
             WriteOp::Setxattr { inode, .. } | WriteOp::Removexattr { inode, .. }
                 if self.has_lease(*inode) =>
             {
-                return require(self.has_terms);
+                return Ok(());
             }
             _ => return Err(Verdict::Synchronous),
         };

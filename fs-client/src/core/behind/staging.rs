@@ -112,7 +112,7 @@ impl Behind {
         (extents, written_at): (&mut Extents, Option<Timestamp>),
         is_served: impl FnOnce(PoolId) -> bool,
     ) -> Option<(Staged, Prediction)> {
-        let (lease, pool) = self.fresh(inode).filter(|_| self.has_terms)?;
+        let (lease, pool) = self.fresh(inode)?;
         let (ticket, since, ctime) = (lease.ticket, lease.buffered_since.unwrap_or(now), lease.attr.ctime);
         let length = extents.whole_length().filter(|length| *length <= FIRST_BYTES_MAX)?;
         self.staging.wanted = Some((pool, now));

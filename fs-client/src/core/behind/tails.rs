@@ -34,8 +34,7 @@ impl Behind {
     /// Has the open batch leave with `op` as its tail, if that saves a commit. `op` has to [begin](Self::begin_change) next.
     pub(crate) fn carry(&mut self, now: Duration, op: &WriteOp) -> Option<Carrier> {
         let open = &self.stream.open;
-        if !self.has_terms
-            || !self.stream.has_room()
+        if !self.stream.has_room()
             || !changes_names(op)
             || open.batch.changes.iter().any(|change| changes_names(&change.op))
         {

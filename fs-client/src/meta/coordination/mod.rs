@@ -97,11 +97,6 @@ impl MetaClient {
     /// Shows the private names of `directory` in `.zabfs` from now on. It must precede every use of a name.
     pub(crate) async fn use_private_names(&self, directory: InodeId) -> Result<(), MetaFailure> {
         assert!(!self.knows_permissions(), "no name was used yet");
-        if self.leader_version().await < protocol::version::VOLUMES {
-            return Err(MetaFailure::Refused(
-                "the metadata leader runs a release without private names".into(),
-            ));
-        }
         self.listeners.shown.set(ShownNames(Some(PrivateNames::of(directory))));
         self.refresh_permissions().await
     }

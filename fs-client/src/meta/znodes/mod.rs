@@ -208,11 +208,6 @@ impl Znodes {
     pub async fn multi(&self, ops: &[Op]) -> Result<Vec<Outcome>, ZnodeFailure> {
         let refused =
             |index: usize, error| ZnodeFailure::refused(index, ops.get(index).map_or("", path_of), error);
-        if let Some(index) = ops.iter().position(|op| matches!(op, Op::Advance(_) | Op::RestoreZxids { .. }))
-            && !self.has_new_leader().await
-        {
-            return Err(refused(index, znode::Error::OldCluster));
-        }
         let (mut backoff, mut ticket) = (Backoff::short(), None);
         loop {
             let call = move |sequence, low_water| {
@@ -260,9 +255,7 @@ impl Znodes {
         match self.read(Read::Children(path.to_owned())).await {
             Ok((Reading::Children(names, stat), _)) => Ok((names, stat)),
             Ok(_) => Err(WRONG_REPLY),
-            Err(failure)
-                if failure.refusal() == Some(znode::Error::TooLarge) && self.has_new_leader().await =>
-            {
+            Err(failure) if failure.refusal() == Some(znode::Error::TooLarge) => {
                 self.children_in_pages(path).await
             }
             Err(failure) => Err(failure),
@@ -284,10 +277,6 @@ impl Znodes {
             };
             position = next;
         }
-    }
-
-    async fn has_new_leader(&self) -> bool {
-        self.meta.leader_version().await >= protocol::version::FULL_ZOOKEEPER
     }
 
     /// A znode's ACL.

@@ -207,7 +207,7 @@ fn unknown_certificates(txn: &mut dyn Transaction, name: &str, unlisted: bool) -
     if !is_meant {
         return Ok(None);
     }
-    machines::require_fleet(txn)?;
+    txn.raise_format();
     let mut holder = Holder { name: whole_machine(name), ..Holder::default() };
     Ok(Some(holder))
 }

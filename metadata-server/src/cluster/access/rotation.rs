@@ -12,7 +12,6 @@ use protocol::identity::{Role, Trust, TrustState};
 use protocol::meta::MetaError;
 use protocol::object::ACCESS_KEYS_MAX;
 use protocol::ticket::TicketSecret;
-use protocol::version::ROTATION;
 use protocol::{SessionId, call};
 use std::collections::BTreeMap;
 
@@ -68,14 +67,6 @@ fn trust_of(pem: &AuthorityPem) -> Result<Trust> {
     Trust::from_pem(&pem.certificate).or_else(|error| refused(error.to_string()))
 }
 
-fn require_rotation(txn: &mut dyn Transaction) -> Result<()> {
-    if cluster_version(txn.draft())? < ROTATION {
-        return refused(format!("this needs protocol version {ROTATION}: run 'zabfs upgrade finish' first"));
-    }
-    txn.raise_format();
-    Ok(())
-}
-
 /// Stores another authority. The cluster has to store one already.
 pub(crate) fn replace_authority(txn: &mut dyn Transaction, pem: &AuthorityPem) -> Result<()> {
     let row = required_authority(txn)?;
@@ -85,7 +76,7 @@ pub(crate) fn replace_authority(txn: &mut dyn Transaction, pem: &AuthorityPem) -
 
 /// Returns false for a repetition, as do the next two.
 fn begin(txn: &mut dyn Transaction, pem: &AuthorityPem) -> Result<bool> {
-    require_rotation(txn)?;
+    txn.raise_format();
     let stored = required_authority(txn)?.pem;
     let (old, new) = (trust_of(&stored)?, trust_of(pem)?);
     // A restored state may have an authority that is older than the predecessor.
@@ -114,7 +105,7 @@ fn recover(
     authority: Option<&AuthorityPem>,
     tickets: TicketSecret,
 ) -> Result<bool> {
-    require_rotation(txn)?;
+    txn.raise_format();
     if txn.load(&key::system("tickets"))? == Some(tickets) {
         return Ok(false);
     }
@@ -188,13 +179,9 @@ pub(crate) fn left_behind(txn: &dyn Transaction, name: &str) -> Result<Holder> {
 }
 
 fn cause(client: Option<&Client>, goal: TrustState) -> Option<Cause> {
-    match client.map(|client| (client.trust, &client.version)) {
+    match client {
         None => Some(Cause::Away),
-        Some((Some(trust), _)) => (!trust.has_reached(goal)).then_some(Cause::OldFiles),
-        Some((None, Some(version))) if version.newest < ROTATION => {
-            Some(Cause::OldRelease(version.release.clone()))
-        }
-        Some((None, _)) => Some(Cause::OldFiles),
+        Some(client) => client.trust.is_none_or(|trust| !trust.has_reached(goal)).then_some(Cause::OldFiles),
     }
 }
 

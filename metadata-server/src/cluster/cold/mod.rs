@@ -60,15 +60,13 @@ fn orders(cx: &Context<'_>, client: ClientId) -> Result<Orders, StoreError> {
     if orders.pools.is_empty() {
         return Ok(orders);
     }
-    let announced = cx.replica.clients.get(&client).and_then(|client| client.version.as_ref());
-    let (model, is_older) = (space::model(cx), announced.is_some_and(|own| own.newest < version::COLD_SPACE));
+    let model = space::model(cx);
     for (id, info) in &map.data_servers {
         if !info.up && cx.replica.machine.committed().get(&key::map_removed(*id, info.store))?.is_some() {
             orders.lost.insert(*id);
         }
         let fullness = match model.fullness(*id) {
             Fullness::Plenty => continue,
-            Fullness::BackfillFull if is_older => Fullness::NearlyFull,
             fullness => fullness,
         };
         orders.fullness.insert(*id, fullness);

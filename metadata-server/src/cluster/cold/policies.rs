@@ -33,9 +33,6 @@ pub(super) fn change(
     settings: &[Setting],
     (striped, space): (&BTreeSet<PoolId>, &PoolSpace),
 ) -> Result<Reply> {
-    if cluster_version(txn.draft())? < version::COLD_DATA {
-        return refused("erasure coding and compression need 'zabfs upgrade finish' first".to_owned());
-    }
     let (name, is_new) = pools::apply_change(txn, nonce, change)?;
     let (id, pool) = pools::known_pool(txn, name)?;
     let mut policies = all(txn.draft())?;

@@ -21,7 +21,6 @@ use protocol::history::{Mark, Standing};
 use protocol::identity::Role;
 use protocol::meta::{DataServerRegistration, MetaError, MetaReply};
 use protocol::replication::Holding;
-use protocol::version::ACCIDENTS;
 use protocol::{DataServerId, PgId, access, call};
 use std::collections::BTreeSet;
 

@@ -8,46 +8,42 @@ use crate::state::{Result, View, encode};
 use protocol::access::machine_of;
 use protocol::history::store::{ROSTER_MAX, has_passed};
 use protocol::map::DataServerInfo;
-use protocol::version::ACCIDENTS;
 use protocol::{DataServerId, SessionId};
 use serde::Serialize;
 
-/// A cluster whose upgrade is unfinished does without the row.
-fn put_if_upgraded(txn: &mut dyn Transaction, key: Key, row: &impl Serialize) -> Result<()> {
-    if cluster_version(txn.draft())? >= ACCIDENTS {
-        txn.put(key, encode(row));
-    }
+fn put_row(txn: &mut dyn Transaction, key: Key, row: &impl Serialize) -> Result<()> {
+    txn.put(key, encode(row));
     Ok(())
 }
 
 pub(super) fn begin_term(txn: &mut dyn Transaction, id: u64) -> Result<()> {
     let mut history = History::load(txn.draft())?;
     history.add_term(Term::beginning(txn.draft(), txn.revision(), id)?);
-    put_if_upgraded(txn, History::key(), &history)
+    put_row(txn, History::key(), &history)
 }
 
 pub(super) fn record_acceptance(txn: &mut dyn Transaction, server: DataServerId) -> Result<()> {
     let revision = txn.revision();
-    put_if_upgraded(txn, acceptance_key(server), &revision)
+    put_row(txn, acceptance_key(server), &revision)
 }
 
 pub(super) fn record_witness(txn: &mut dyn Transaction, witness: Witness) -> Result<()> {
     let mut history = History::load(txn.draft())?;
     history.witness = Some(witness);
-    put_if_upgraded(txn, History::key(), &history)
+    put_row(txn, History::key(), &history)
 }
 
 /// Part of a restore: revokes the lost machines, and puts the others into maintenance.
 pub(crate) fn begin_aftermath(txn: &mut dyn Transaction, aftermath: &Aftermath) -> Result<()> {
     aftermath.awaited.iter().try_for_each(|host| machines::maintain(txn, host, true))?;
     aftermath.revoked.iter().try_for_each(|name| access::set_revoked(txn, name, true))?;
-    put_if_upgraded(txn, Aftermath::key(), aftermath)
+    put_row(txn, Aftermath::key(), aftermath)
 }
 
 /// A copy of the store that lacks this mark counts as older from now on.
 pub(super) fn advance_start(txn: &mut dyn Transaction, server: DataServerId, mark: u64) -> Result<()> {
     match txn.load(&key::map_start(server))? {
-        Some(before) if has_passed(&[mark], before) => put_if_upgraded(txn, key::map_start(server), &mark),
+        Some(before) if has_passed(&[mark], before) => put_row(txn, key::map_start(server), &mark),
         _ => Ok(()),
     }
 }
@@ -68,15 +64,13 @@ pub(super) fn await_later_servers(
         let info = DataServerInfo { up: false, session: SessionId(0), failure: None, ..info.clone() };
         txn.put(key::map_server(*server), encode(&info));
         placement::place_server(txn, *server, Some(&info), false)?;
-        if cluster_version(txn.draft())? >= ACCIDENTS {
-            machines::maintain(txn, &info.host, true)?;
-        }
+        machines::maintain(txn, &info.host, true)?;
         aftermath.awaited.insert(info.host);
         is_changed = true;
     }
     if is_changed {
         placement::rebuild_crush(txn)?;
-        put_if_upgraded(txn, Aftermath::key(), &aftermath)?;
+        put_row(txn, Aftermath::key(), &aftermath)?;
     }
     Ok(())
 }
@@ -89,7 +83,7 @@ pub(crate) fn set_reprieve(txn: &mut dyn Transaction, seconds: u32) -> Result<()
     }
     let until = txn.time().seconds + i64::from(seconds);
     let through = txn.revision();
-    put_if_upgraded(txn, Reprieve::key(), &Reprieve { through, until, seconds })
+    put_row(txn, Reprieve::key(), &Reprieve { through, until, seconds })
 }
 
 /// An awaited host is back.
@@ -97,5 +91,5 @@ pub(super) fn end_awaiting(txn: &mut dyn Transaction, host: &str) -> Result<()> 
     let mut aftermath = Aftermath::load(txn.draft())?;
     aftermath.awaited.remove(host);
     machines::maintain(txn, host, false)?;
-    put_if_upgraded(txn, Aftermath::key(), &aftermath)
+    put_row(txn, Aftermath::key(), &aftermath)
 }

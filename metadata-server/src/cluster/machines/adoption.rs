@@ -1,6 +1,6 @@
 //! A store that moves to another machine, or outlives its machine's operating system.
 
-use super::prep::{certificates_of, known_machine_with, record_issued, require_fleet};
+use super::prep::{certificates_of, known_machine_with, record_issued};
 use crate::cluster::Transaction;
 use crate::cluster::access::{self, authority_key, holder_key};
 use crate::state::key::{self, Key};
@@ -51,7 +51,7 @@ pub(super) fn store_state(
 /// `asker` is the certificate of a request that no administrator has sent. The store keeps only the places that it still has
 /// in groups, so it overrides nothing newer.
 pub(super) fn adopt_store(txn: &mut dyn Transaction, adoption: &Adoption, asker: Option<&str>) -> Result<()> {
-    require_fleet(txn)?;
+    txn.raise_format();
     let (server, certificate) = (DataServerId(adoption.server), &adoption.certificate);
     if !certificate.ends_with(&format!(".data-{server}")) {
         return refused(format!("that is no certificate of data server {server} on a joined machine"));

@@ -12,9 +12,7 @@ mod stopping;
 pub(crate) use growth::Expansion;
 pub(crate) use maintenance::{hosts, maintain, maintenance_warnings, servers_in_maintenance};
 pub(crate) use membership::{change_metadata_servers, metadata_members, not_leader};
-pub(crate) use prep::{
-    certificates_of, record_events, record_issued, rejoin, require_fleet, schedule_backups,
-};
+pub(crate) use prep::{certificates_of, record_events, record_issued, rejoin, schedule_backups};
 pub(crate) use rows::{expiry, journal, metadata_hosts, reserved, restored_at};
 pub(crate) use shutdown::{Shutdown, end_shutdown};
 pub(crate) use stopping::{Stopping, is_stop_planned, shutdown_warnings};

@@ -9,7 +9,6 @@ use protocol::access::{Holder, JoinRequest, TokenTerms, revoked_message};
 use protocol::fleet::{Certificate, DISKS_MAX, EVENTS_KEPT, Event, key_digest};
 use protocol::identity::Role;
 use protocol::map::DataServerInfo;
-use protocol::version::FLEET;
 use protocol::{DataServerId, MetadataServerId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,26 +19,15 @@ fn is_data_server(holder: &Holder, server: DataServerId) -> bool {
     (holder.role, holder.id) == (Some(Role::Data), server.0)
 }
 
-pub(crate) fn require_fleet(txn: &mut dyn Transaction) -> Result<()> {
-    if cluster_version(txn.draft())? < FLEET {
-        return refused(format!("this needs protocol version {FLEET}: run 'zabfs upgrade finish' first"));
-    }
-    txn.raise_format();
-    Ok(())
-}
-
 /// Records a certificate that is about to be signed.
 pub(crate) fn record_issued(txn: &mut dyn Transaction, holder: &Holder, key: Option<[u8; 32]>) -> Result<()> {
     txn.put(holder_key(&holder.name), encode(holder));
-    if cluster_version(txn.draft())? < FLEET {
-        return Ok(());
-    }
     let expires = txn.time().seconds + holder.lifetime_s.cast_signed();
     record_dates(txn, holder, Dates { expires, key })
 }
 
 fn record_dates(txn: &mut dyn Transaction, holder: &Holder, dates: Dates) -> Result<()> {
-    require_fleet(txn)?;
+    txn.raise_format();
     if let Some(old) = txn.load::<Dates>(&dates_key(&holder.name))? {
         txn.delete(expiry_key(old.expires, &holder.name));
     }
@@ -108,7 +96,7 @@ pub(super) fn reserve_certificate(
     key: &[u8],
     servers: Servers,
 ) -> Result<()> {
-    require_fleet(txn)?;
+    txn.raise_format();
     if !matches!(role, Role::Data | Role::Client) {
         return refused(format!("only 'zabfs join' gives a machine the role {role}"));
     }
@@ -148,7 +136,7 @@ pub(crate) fn rejoin(
     mut token: TokenRow,
     certificates: &[Certificate],
 ) -> Result<Vec<Holder>> {
-    require_fleet(txn)?;
+    txn.raise_format();
     let terms = &token.terms;
     let allows = |role: Role| terms.roles.contains(&role);
     let mut holders = Vec::new();
@@ -244,7 +232,7 @@ pub(crate) fn schedule_backups(txn: &mut dyn Transaction) -> Result<()> {
 }
 
 pub(super) fn note_backup(txn: &mut dyn Transaction) -> Result<()> {
-    require_fleet(txn)?;
+    txn.raise_format();
     let backups = Backups { last: Some(txn.time().seconds), ..rows::backups(txn.draft())? };
     txn.put(rows::backups_key(), encode(&backups));
     Ok(())
@@ -256,7 +244,7 @@ pub(crate) fn record_events(
     events: &[Event],
     said: BTreeMap<(String, String), String>,
 ) -> Result<()> {
-    require_fleet(txn)?;
+    txn.raise_format();
     let mut last = rows::journal(txn.draft())?.last;
     for mut event in events.iter().cloned() {
         last += 1;

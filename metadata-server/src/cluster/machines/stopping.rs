@@ -10,7 +10,6 @@ use protocol::fleet::{self, Reply};
 use protocol::identity::Role;
 use protocol::map::ClusterMap;
 use protocol::meta::MetaError;
-use protocol::version::ACCIDENTS;
 
 /// The time between two looks at all groups, in milliseconds.
 const LOOK_EVERY_MS: u64 = 1_000;
@@ -56,19 +55,15 @@ pub(crate) fn is_stop_planned(cx: &Context<'_>, now: i64) -> bool {
 }
 
 pub(super) fn prepare_shutdown(cx: &mut Context<'_>, asker: Role, what: fleet::Shutdown) -> Flow {
-    let (now, is_upgraded) = (cx.now.wall.seconds, cx.replica.machine.cluster_version() >= ACCIDENTS);
+    let now = cx.now.wall.seconds;
     let refuse = |why: &str| Err(MetaError::Refused(why.to_owned()));
     cx.replica.check_current()?;
     match what {
         fleet::Shutdown::Machine if asker == Role::Client => {
             return refuse("only servers announce their stop");
         }
-        fleet::Shutdown::Machine if !is_upgraded => {
-            cx.namespace.pause_deferral(cx.now.ms + MACHINE_S.unsigned_abs() * 1000)
-        }
         fleet::Shutdown::Machine => cx.propose(|txn| begin_shutdown(txn, now, false))?,
         _ if asker != Role::Admin => return refuse("only administrators stop the cluster"),
-        _ if !is_upgraded => return refuse("run 'zabfs upgrade finish' first, or unmount everything"),
         fleet::Shutdown::Cluster => cx.propose(|txn| begin_shutdown(txn, now, true))?,
         _ => {
             return end_shutdown(cx).and_then(|()| settle(Step::Answer(reply(Reply::Done))));

@@ -13,7 +13,6 @@ use crate::cluster::settings::cluster_version;
 use crate::state::{Result, View, encode, key, or_default};
 use protocol::failover::Reinstatement;
 use protocol::map::PgConfig;
-use protocol::version::ABSENT_MEMBERS;
 use protocol::{DataServerId, PgId, PoolId};
 use serde::{Deserialize, Serialize};
 
@@ -81,9 +80,7 @@ fn absences(txn: &dyn Transaction, pg: PgId) -> Result<Absent> {
 }
 
 fn keep_absences(txn: &mut dyn Transaction, pg: PgId, absent: &Absent) -> Result<()> {
-    if (absent.servers.is_empty() && absent.earlier.is_empty())
-        || cluster_version(txn.draft())? < ABSENT_MEMBERS
-    {
+    if absent.servers.is_empty() && absent.earlier.is_empty() {
         return forget_absences(txn, pg);
     }
     txn.put(key::absent(pg), encode(absent));

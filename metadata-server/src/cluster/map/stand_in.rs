@@ -12,7 +12,6 @@ use crate::state::{Result, encode};
 use protocol::history::store::has_passed;
 use protocol::map::{DataServerInfo, Member, PgConfig};
 use protocol::meta::DataServerRegistration;
-use protocol::version::ACCIDENTS;
 use protocol::{DataServerId, PgId, StoreUuid};
 
 /// `start` is the mark that the awaited copy of the store has; 0 if none will do.
@@ -72,9 +71,7 @@ pub(super) fn follow_older_copy(
         }
     }
     match lacked {
-        Some(start) if cluster_version(txn.draft())? >= ACCIDENTS => {
-            txn.put(older_key(server), encode(&start))
-        }
+        Some(start) => txn.put(older_key(server), encode(&start)),
         _ => txn.delete(older_key(server)),
     }
     Ok(())

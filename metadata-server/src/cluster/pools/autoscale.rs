@@ -1,6 +1,6 @@
 //! The default pool gets more placement groups as data servers are added, and every pool as its groups grow.
 
-use super::prep::{COPIES_MAX, GROUPS_PER_SERVER, pg_num_max, split_pool};
+use super::prep::{COPIES_MAX, GROUPS_PER_SERVER, split_pool};
 use crate::cluster::map::led_groups;
 use crate::cluster::placement::waits_for;
 use crate::cluster::{Context, settings};
@@ -25,7 +25,7 @@ const GROUP_BYTES_MAX: u64 = 128 << 30;
 
 /// A pool whose groups are too large, and twice their number. The servers and the map must have room for that.
 fn oversized_pool(cx: &Context<'_>) -> Option<(PoolId, u32)> {
-    let (map, version) = (cx.replica.machine.map(), cx.replica.machine.cluster_version());
+    let map = cx.replica.machine.map();
     let mut sizes: BTreeMap<PoolId, (u64, u64)> = BTreeMap::new();
     for (_, pg, report) in led_groups(&cx.servers.reports, map) {
         let (objects, bytes) = sizes.entry(pg.pool).or_default();
@@ -41,16 +41,16 @@ fn oversized_pool(cx: &Context<'_>) -> Option<(PoolId, u32)> {
         let groups = u64::from(pool.pg_num);
         let is_large = objects > groups * GROUP_OBJECTS_MAX || bytes > groups * GROUP_BYTES_MAX;
         let wanted = (pool.pg_num + 1).next_power_of_two();
-        let fits = wanted <= pg_num_max(version) && replicas(pool) <= room;
-        (is_large && fits && version >= version::SPLIT_STEPS).then_some((id, wanted))
+        let fits = wanted <= PG_NUM_MAX && replicas(pool) <= room;
+        (is_large && fits).then_some((id, wanted))
     })
 }
 
 /// The number of groups that a pool needs on so many servers, if it has too few.
-fn wanted_pg_num(pool: &Pool, servers: u64, pg_num_max: u32) -> Option<u32> {
+fn wanted_pg_num(pool: &Pool, servers: u64) -> Option<u32> {
     let size = u64::from(pool.size.max(1));
     let wanted =
-        (servers * REPLICAS_PER_SERVER).div_ceil(size).next_power_of_two().min(pg_num_max.into()) as u32;
+        (servers * REPLICAS_PER_SERVER).div_ceil(size).next_power_of_two().min(PG_NUM_MAX.into()) as u32;
     (u64::from(pool.pg_num) * size < servers * REPLICAS_PER_SERVER_MIN && wanted > pool.pg_num)
         .then_some(wanted)
 }
@@ -65,7 +65,7 @@ fn undersized_pool<'a>(cx: &'a Context<'_>, crush: &CrushMap) -> Option<(&'a Poo
     let is_used =
         |id: &i32| in_reach.contains(id) && class.is_none_or(|class| crush.device_class(*id) == Some(class));
     let servers = devices.filter(is_used).count() as u64;
-    Some((pool, servers, wanted_pg_num(pool, servers, pg_num_max(cx.replica.machine.cluster_version()))?))
+    Some((pool, servers, wanted_pg_num(pool, servers)?))
 }
 
 /// `None` if no administrator has chosen, and the cluster is older than the setting.
@@ -95,13 +95,9 @@ pub(crate) fn autoscale_warnings(cx: &Context<'_>, crush: &CrushMap) -> Vec<Stri
     let undersized = undersized_pool(cx, crush).filter(|_| autoscales(cx).is_none());
     let warning = |(pool, servers, wanted): (&Pool, u64, u32)| {
         let name = escape_word(&pool.name);
-        let automatic = match cx.replica.machine.cluster_version() >= version::AUTOSCALING {
-            true => format!(", or 'zabfs config set {PG_AUTOSCALE} on'"),
-            false => String::new(),
-        };
         format!(
             "pool '{name}' has {} placement groups, too few to fill {servers} data servers evenly: run 'zabfs pool set \
-             {name} pg_num {wanted}'{automatic}",
+             {name} pg_num {wanted}', or 'zabfs config set {PG_AUTOSCALE} on'",
             pool.pg_num
         )
     };
@@ -126,7 +122,7 @@ mod tests {
         };
         let mut steps = Vec::new();
         for servers in 0..=1000 {
-            if let Some(pg_num) = wanted_pg_num(&pool, servers, pg_num_max(u16::MAX)) {
+            if let Some(pg_num) = wanted_pg_num(&pool, servers(u16::MAX)) {
                 steps.push((servers, pg_num));
                 pool.pg_num = pg_num;
             }

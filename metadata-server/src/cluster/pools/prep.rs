@@ -123,7 +123,7 @@ fn create_pool(txn: &mut dyn Transaction, name: &str, settings: &PoolSettings) -
         inline_limit: settings.inline_limit.unwrap_or(INLINE_LIMIT_DEFAULT),
         first_chunk_size: None,
     };
-    check_pool(&pool, pg_num_max(cluster_version(txn.draft())?))?;
+    check_pool(&pool)?;
     check_copies(txn, name, &pool)?;
     let last = all_pools(txn)?.into_iter().map(|(id, _)| id.0).max().unwrap_or(0);
     let used: u32 = txn.load(&key::system("last_pool"))?.unwrap_or(0);
@@ -161,7 +161,7 @@ fn set_pool(txn: &mut dyn Transaction, name: &str, settings: &PoolSettings) -> R
         inline_limit: settings.inline_limit.unwrap_or(old.inline_limit),
         ..old
     };
-    check_pool(&pool, pg_num_max(cluster_version(txn.draft())?))?;
+    check_pool(&pool)?;
     if copies(&pool) > copies_before {
         check_copies(txn, name, &pool)?;
     }
@@ -361,13 +361,8 @@ fn copies(pool: &Pool) -> u64 {
     u64::from(pool.pg_num) * (u64::from(pool.size) + 1)
 }
 
-/// Most placement groups of one pool in a cluster of this protocol version.
-pub(super) fn pg_num_max(version: u16) -> u32 {
-    if version < protocol::version::LARGE_TRANSACTIONS { 4096 } else { PG_NUM_MAX }
-}
-
 /// What a pool must be like.
-fn check_pool(pool: &Pool, pg_num_max: u32) -> Result<()> {
+fn check_pool(pool: &Pool) -> Result<()> {
     let Pool { name, size, min_size, pg_num, chunk_size, inline_limit, .. } = pool;
     if !(1..=SIZE_MAX).contains(size) {
         return refused(format!("a pool of {size} replicas is impossible: 1 to {SIZE_MAX} are possible"));
@@ -377,11 +372,11 @@ fn check_pool(pool: &Pool, pg_num_max: u32) -> Result<()> {
             "pool '{name}' would have {size} replicas and need {min_size} of them for writing: min_size is 1 to size"
         ));
     }
-    if !(1..=pg_num_max).contains(pg_num) {
+    if !(1..=PG_NUM_MAX).contains(pg_num) {
         let more =
             if (1..=PG_NUM_MAX).contains(pg_num) { ", and more after 'zabfs upgrade finish'" } else { "" };
         return refused(format!(
-            "{pg_num} placement groups are impossible: 1 to {pg_num_max} are possible{more}"
+            "{pg_num} placement groups are impossible: 1 to {PG_NUM_MAX} are possible{more}"
         ));
     }
     if !chunk_size.is_power_of_two() || !CHUNK_SIZES.contains(chunk_size) {

@@ -10,7 +10,6 @@ use protocol::settings::{
     ELECTION_TIMEOUT, RECALL_TIMEOUT, SETTINGS, STALE_TIMEOUT, Setting, SettingError, TRASH, TRASH_LIMIT,
     Values, ZOOKEEPER_MAX_BUFFER, limit_bytes, milliseconds, retention_seconds,
 };
-use protocol::version::ROTATION;
 
 pub(crate) fn row(name: &str) -> Key {
     key::system(&format!("setting_{name}"))
@@ -88,17 +87,4 @@ pub(crate) fn configure(txn: &mut dyn Transaction, name: &str, value: Option<&st
 pub(crate) fn keep_recipient(txn: &mut dyn Transaction, recipient: &str) -> Result<()> {
     txn.put(row(protocol::settings::BACKUP_RECIPIENT), encode(&recipient));
     Ok(())
-}
-
-/// Refuses a backup to a release that cannot encrypt it, if that is asked for. It would write the rows to a disk in clear.
-pub(crate) fn check_backup_reader(
-    cx: &mut Context<'_>,
-    client: ClientId,
-) -> std::result::Result<(), MetaError> {
-    let recipient =
-        load::<String>(&cx.replica.machine.committed(), &row(protocol::settings::BACKUP_RECIPIENT));
-    if cx.replica.speaks(client, ROTATION) || cx.replica.stored(recipient)?.is_none_or(|keys| keys == "off") {
-        return Ok(());
-    }
-    Err(MetaError::Refused("backups of this cluster are encrypted, which needs a newer zabfs here".into()))
 }

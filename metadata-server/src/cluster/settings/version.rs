@@ -8,30 +8,24 @@ use crate::state::key::{self, Key};
 use crate::state::{FORMAT_VERSION, Result, StoreError, View, encode, load};
 use protocol::version;
 
-/// The newest format that a cluster of this protocol version may have.
-fn format_of(version: u16) -> u32 {
-    match version {
-        ..=22 => 9,
-        23 => 10,
-        24 => 11,
-        25 => 12,
-        _ => FORMAT_VERSION,
-    }
-}
-
 /// Where the version is.
 pub(crate) fn row() -> Key {
     key::system("protocol_version")
 }
 
-/// The cluster's protocol version in `view`.
+/// The version that `view` has recorded; 0 in a new state, and in one of the first release.
+pub(crate) fn recorded_version(view: &dyn View) -> std::result::Result<u16, StoreError> {
+    Ok(load(view, &row())?.unwrap_or(0))
+}
+
+/// The cluster's protocol version in `view`. The next transaction raises an older one.
 pub(crate) fn cluster_version(view: &dyn View) -> std::result::Result<u16, StoreError> {
-    Ok(load(view, &row())?.unwrap_or(version::OLDEST))
+    Ok(recorded_version(view)?.max(version::OLDEST))
 }
 
 /// Raises the cluster's protocol version; it never falls. The caller knows that every server speaks it.
 pub(crate) fn raise_version(txn: &mut dyn Transaction, to: u16) -> Result<()> {
-    if to > cluster_version(txn.draft())? {
+    if to > recorded_version(txn.draft())? {
         txn.put(row(), encode(&to));
         txn.raise_format();
     }
@@ -39,9 +33,8 @@ pub(crate) fn raise_version(txn: &mut dyn Transaction, to: u16) -> Result<()> {
 }
 
 pub(crate) fn finish_format(txn: &mut dyn Transaction) -> Result<()> {
-    let format = format_of(cluster_version(txn.draft())?);
-    if txn.load(&key::system("format_version"))? != Some(format) {
-        txn.put(key::system("format_version"), encode(&format));
+    if txn.load(&key::system("format_version"))? != Some(FORMAT_VERSION) {
+        txn.put(key::system("format_version"), encode(&FORMAT_VERSION));
     }
     Ok(())
 }

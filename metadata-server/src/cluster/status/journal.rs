@@ -13,7 +13,6 @@ use crate::state::StoreError;
 use protocol::fleet::Event;
 use protocol::meta::ClusterStatus;
 use protocol::settings::SETTINGS;
-use protocol::version::FLEET;
 use std::collections::BTreeMap;
 
 /// Milliseconds between two descriptions. A large cluster gets one more for every four placement groups.
@@ -66,10 +65,6 @@ impl Recorder {
             return;
         }
         self.describe_at = cx.now.ms + INTERVAL_MS + cx.replica.machine.map().pgs.len() as u64 / 4;
-        let version = cluster_version(&cx.replica.machine.proposed());
-        if cx.replica.stored(version).unwrap_or(0) < FLEET {
-            return;
-        }
         let summary = cx.ask(|namespace, visit| namespace.summary(visit));
         let found = conditions(cx, sources, summary).and_then(|all| {
             Ok(all.since(machines::journal(&cx.replica.machine.proposed())?.said, cx.now.wall.seconds))

@@ -39,9 +39,7 @@ pub(super) fn is_urgent_call(call: &Call) -> bool {
 /// The reply as the client gets it.
 pub(super) fn outgoing(replica: &mut AnyReplica<'_>, client: ClientId, reply: Reply) -> Response {
     let reply = match reply {
-        Reply::LeasedWithStamp(grant, update, stamp)
-            if stamp == 0 || grant.mode == WriteMode::None || !replica.knows_stamps(client) =>
-        {
+        Reply::LeasedWithStamp(grant, update, stamp) if stamp == 0 || grant.mode == WriteMode::None => {
             Reply::Leased(grant, update)
         }
         reply => reply,

@@ -60,10 +60,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             MetaRequest::Fsck(request) => self.tree(|_, cx| check::fsck(cx, request)),
             MetaRequest::Sync => confirm(Resume::Sync.into()),
-            MetaRequest::Backup => {
-                self.in_cluster(|_, cx| settings::check_backup_reader(cx, client))?;
-                self.tree(|_, cx| leases::begin_backup(cx))
-            }
+            MetaRequest::Backup => self.tree(|_, cx| leases::begin_backup(cx)),
             MetaRequest::BackupNext => Ok(Next::HandOver(Handover::BackupNext)),
             MetaRequest::Status => {
                 let shows_mounts = self.sees_cluster(client)?;

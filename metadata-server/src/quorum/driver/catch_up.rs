@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use protocol::MetadataServerId;
 use protocol::diagnosis::Code;
-use protocol::version::ARCHIVE;
 use zab::{ArchiveRead, Entry, PeerId, Zxid};
 
 use super::snapshots::Sending;
@@ -107,9 +106,7 @@ impl Driver {
 
     /// Begins to look for a follower's place in the archive. Returns false if it cannot be served from there.
     pub(super) fn search_archive(&mut self, to: PeerId, session: u64, at_least: Zxid) -> bool {
-        // An older one would keep all that it has missed in memory.
-        let is_able = self.quorum.connection(to).is_some_and(|link| link.version() >= ARCHIVE);
-        if !is_able || self.quorum.inner.space.get().is_none() {
+        if self.quorum.connection(to).is_none() || self.quorum.inner.space.get().is_none() {
             return false;
         }
         let (tails, upto) =

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use protocol::transport::FrameSender;
-use protocol::version::ARCHIVE;
 use zab::{PeerId, Role, SnapshotDescriptor, Tick, Zxid};
 
 use super::catch_up::CatchUp;
@@ -58,11 +57,11 @@ impl Driver {
         state: &mut impl StateMachine,
     ) -> Result<(), StorageError> {
         let connection = self.quorum.inner.network.connection(to);
-        let resumes = connection.as_ref().is_some_and(|link| link.version() >= ARCHIVE);
-        let source = match state.state_file().zip(self.quorum.inner.space.get()).filter(|_| resumes) {
-            Some((file, space)) => Source::of(&file, space.state),
-            None => state.snapshot_source().map(Source::Plain),
-        };
+        let source =
+            match state.state_file().zip(self.quorum.inner.space.get()).filter(|_| connection.is_some()) {
+                Some((file, space)) => Source::of(&file, space.state),
+                None => state.snapshot_source().map(Source::Plain),
+            };
         let source = match source {
             Err(error) if !state.is_damaged() => return Err(StorageError::State(error)),
             source => source.ok().filter(|source| source.zxid() >= at_least),

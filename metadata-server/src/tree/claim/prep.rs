@@ -26,9 +26,6 @@ fn store<T: Default + PartialEq + Serialize>(prep: &mut Prep<'_>, id: InodeId, r
 
 /// Takes an encoded [step](protocol::claim::Step).
 pub(crate) fn change(prep: &mut Prep<'_>, session: SessionId, id: InodeId, step: &[u8]) -> Result<MetaReply> {
-    if cluster_version(&prep.draft)? < version::GATEWAYS {
-        return Err(Errno::EOPNOTSUPP.into());
-    }
     let before: Claim = prep.file(id).and_then(|_| load(prep, id))?;
     let (mut claim, step) = (before.clone(), postcard::from_bytes(step).map_err(|_| Errno::EINVAL)?);
     let known: Places = load(prep, InodeId::ROOT)?;

@@ -155,11 +155,6 @@ fn read_coordination(cx: &mut Context<'_>, Sender { client, session }: Sender, m
     if let (Read::Changes(Cursor { user, .. }), Some(scope)) = (&mut read, cx.replica.scope(client)) {
         user.gids.iter_mut().chain([&mut user.uid]).for_each(|id| *id = scope.map_id(*id));
     }
-    if matches!(read, Read::PrivateNames(..) | Read::PrivatePermissions(_))
-        && cx.replica.machine.cluster_version() < version::VOLUMES
-    {
-        return Err(MetaError::Refused("private names need 'zabfs upgrade finish'".into()));
-    }
     let reading = read::read(&cx.replica.machine.committed(), cx.replica.revision().0, session, &read);
     let mut reading = reading.map_err(|error| files::refuse_read(cx, error))?;
     if let Reading::Lock(report) = &mut reading {

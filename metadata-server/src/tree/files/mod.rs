@@ -64,8 +64,6 @@ pub struct Prep<'a> {
     last_cookie: u64,
     /// Once it has been read.
     pub(super) export: Cell<Option<Option<ExportRow>>>,
-    /// Likewise the cluster's protocol version before this transaction.
-    pub(super) version: Cell<Option<u16>>,
     pub(super) events: Events,
     /// A mount has acknowledged the change that is being executed.
     pub(super) is_deferred: bool,
@@ -105,7 +103,6 @@ impl<'a> Prep<'a> {
             cookies: 0,
             last_cookie: 0,
             export: Cell::new(None),
-            version: Cell::new(None),
             events: Events::default(),
             is_deferred: false,
             reserved_number: None,

@@ -92,7 +92,6 @@ impl Downloads {
         ticket: Option<QueueTicket>,
     ) -> Flow {
         let session = cx.replica.session(client)?;
-        check_objects_exist(cx)?;
         let read = self.read_settled(cx, session, context, read, false);
         match leases::queue_or_leave(cx, session, ticket, read.as_ref().err()) {
             Some(queued) => Ok(Next::Answer(queued)),
@@ -160,14 +159,6 @@ impl Downloads {
     }
 }
 
-fn check_objects_exist(cx: &Context<'_>) -> Result<(), MetaError> {
-    if cx.replica.machine.cluster_version() < version::OBJECTS {
-        let why = "objects need every server upgraded; run 'zabfs upgrade finish' then";
-        return Err(MetaError::Refused(why.into()));
-    }
-    Ok(())
-}
-
 /// *Busy*, with a recall, if a mount may have deferred changes of what `op` depends on.
 fn admit_objects(
     cx: &mut Context<'_>,
@@ -175,7 +166,6 @@ fn admit_objects(
     context: &object::Context,
     op: &Op,
 ) -> Result<(), MetaError> {
-    check_objects_exist(cx)?;
     if matches!(op, Op::Expire(..) | Op::ExpireUpload(_)) {
         let found = deferring(&cx.replica.machine.proposed(), context, op);
         if cx.replica.stored(found)?.into_iter().any(|holder| cx.mounts.is_stale(holder)) {
@@ -231,17 +221,10 @@ fn list_objects(
 
 pub(crate) fn access_keys(cx: &mut Context<'_>, client: ClientId, request: KeyRequest) -> Flow {
     cx.replica.session(client)?;
-    check_objects_exist(cx)?;
     let done = |()| Step::Answer(Reply::AccessKeys(Vec::new()));
     match request {
         KeyRequest::Add(new) => {
             pipeline::change(cx, Growth::Exempt, |prep| add_access_key(prep, &new, None), done)
-        }
-        KeyRequest::AddWithTerms(..) if cx.replica.machine.cluster_version() < version::GATEWAYS => {
-            Err(MetaError::Refused(
-                "imported and append-only keys need every server upgraded; run 'zabfs upgrade finish' then"
-                    .into(),
-            ))
         }
         KeyRequest::AddWithTerms(new, terms) => {
             pipeline::change(cx, Growth::Exempt, |prep| add_access_key(prep, &new, Some(&terms)), done)

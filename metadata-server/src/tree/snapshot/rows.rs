@@ -70,7 +70,7 @@ pub(super) fn of_key(root: InodeId) -> Key {
     key::prefix1(key::SNAPSHOTS_OF, root.0)
 }
 
-/// The key of the id of the first snapshot since [`SAFE_BACKUPS`](protocol::version::SAFE_BACKUPS).
+/// The key of the id of the first snapshot since format 12.
 pub(super) fn first_whole_key() -> Key {
     key::system("first_whole_snapshot")
 }

@@ -14,7 +14,6 @@ use protocol::call::{self, QueueTicket};
 use protocol::coordination::watch::{is_within, normalize};
 use protocol::meta::MetaError;
 use protocol::trash::{Action, GROUPS_MAX, PURGE_MAX, Reply, Request, Size, Survey};
-use protocol::version::REMOVALS;
 use protocol::{EntryName, Errno, InodeId, SessionId};
 
 pub(crate) fn serve(
@@ -185,7 +184,7 @@ pub(crate) fn tend_trash(cx: &mut Context<'_>) {
             !due(state, machine.time(cx.now.wall).seconds, 1)?.is_empty() && Reprieve::load(state)?.is_none();
 
         let size = Ledger::load(state)?.size();
-        let is_uncounted = size.is_none() && cluster_version(state)? >= REMOVALS;
+        let is_uncounted = size.is_none();
         let is_unindexed = paths::is_behind(state)?;
         let has_entries =
             (is_uncounted || is_unindexed) && !state.scan(&[key::TRASH], &[key::TRASH + 1], 1)?.is_empty();

@@ -99,7 +99,7 @@ impl Trashed {
     }
 }
 
-/// What follows [`Trashed`] in the rows of a cluster of [`REMOVALS`](protocol::version::REMOVALS).
+/// What follows [`Trashed`] in the rows since format 11.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Details {
     pub(crate) origin: Option<Origin>,

@@ -9,7 +9,6 @@ use crate::state::key::{self, Key};
 use crate::state::{Result, StoreError, View, encode, find};
 use crate::tree::Prep;
 use bytes::Bytes;
-use protocol::version::TRASH_PATHS;
 
 /// A segment has the ids that differ in so many low bits.
 const SEGMENT_BITS: u32 = 14;
@@ -45,20 +44,16 @@ fn indexed_below(state: &dyn View) -> Stored<u64> {
 
 /// Whether entries that are older than the index may be missing from it.
 pub(super) fn is_behind(state: &dyn View) -> Stored<bool> {
-    Ok(cluster_version(state)? >= TRASH_PATHS && indexed_below(state)? != u64::MAX)
+    Ok(indexed_below(state)? != u64::MAX)
 }
 
 pub(super) fn add(prep: &mut Prep<'_>, id: u64, path: &[u8]) -> Result<()> {
-    if cluster_version(&prep.draft)? >= TRASH_PATHS {
-        prep.draft.put(row(id, Some(path)), Bytes::new());
-    }
+    prep.draft.put(row(id, Some(path)), Bytes::new());
     Ok(())
 }
 
 pub(super) fn remove(prep: &mut Prep<'_>, id: u64, path: &[u8]) -> Result<()> {
-    if cluster_version(&prep.draft)? >= TRASH_PATHS {
-        prep.draft.delete(row(id, Some(path)));
-    }
+    prep.draft.delete(row(id, Some(path)));
     Ok(())
 }
 

@@ -11,7 +11,6 @@ use crate::tree::znode::{Tree, export};
 use protocol::coordination::watch::join;
 use protocol::qualifier::Qualifier;
 use protocol::trash::{Entry, Reply};
-use protocol::version::REMOVALS;
 use protocol::{EntryName, Errno, FileKind, InodeId};
 
 /// Entries that expire in one transaction.
@@ -46,10 +45,6 @@ pub(crate) fn keep_in_trash(
     prep.draft.put(key::trash_due(entry.expires, entry.id), bytes::Bytes::new());
     paths::add(prep, entry.id, &entry.path)?;
     let (number, trashed) = (entry.id, Trashed { entry, permissions, directories });
-    if cluster_version(&prep.draft)? < REMOVALS {
-        prep.draft.put(key::trash(number), encode(&trashed));
-        return Ok(());
-    }
     let removal = if let Some(Qualifier::Removal(removal)) = prep.qualifier { Some(removal) } else { None };
     let frees_space = attr.kind == FileKind::File && attr.nlink == 1;
     let bytes = if frees_space { attr.size.min(attr.blocks.saturating_mul(512)) } else { 0 };

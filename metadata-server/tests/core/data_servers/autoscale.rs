@@ -25,12 +25,14 @@ fn with_the_balancer_85_percent_of_thirty_servers_are_usable() {
 
 #[test]
 fn an_older_cluster_is_told_the_command_until_an_administrator_chooses() {
-    let mut farm = grown(version::OLDEST, 7);
-    farm.pass(6000, &[]);
-    assert!(farm.warnings().ends_with("7 data servers evenly: run 'zabfs pool set data pg_num 128'"));
-    farm.rig.core.set_version(Version::up_to(version::NEWEST));
+    let mut farm = Farm::new(version::NEWEST);
+    farm.rig = upgrade::of_the_first_release(&farm);
+    farm.admin = Owner { connection: farm.rig.connect_as(Certificate::Admin), ..farm.admin };
+    let Ok(MetaReply::Session { session, .. }) = farm.rig.answer(farm.admin.connection, opens(77)) else {
+        panic!("a session")
+    };
+    farm.admin.session = session;
     (1..=7).for_each(|id| farm.start(id, version::NEWEST).expect("it is admitted"));
-    farm.versions(monitor::Request::FinishUpgrade);
     farm.pass(6000, &[]);
     assert!(farm.warnings().ends_with("or 'zabfs config set pg_autoscale on'"));
     farm.configure("pg_autoscale", "off").expect("it is set");

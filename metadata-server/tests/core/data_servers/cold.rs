@@ -31,14 +31,9 @@ fn report(farm: &mut Farm, servers: &[u32], epoch: MapEpoch, held: Option<u64>) 
 }
 
 #[test]
-fn a_code_needs_an_administrator_a_finished_upgrade_and_enough_hosts() {
-    let mut farm = Farm::new(version::OLDEST);
+fn a_code_needs_an_administrator_and_enough_hosts() {
+    let mut farm = Farm::new(version::NEWEST);
     let admin = farm.admin.connection;
-    farm.rig.core.set_version(Version::up_to(version::NEWEST));
-    (1..=3).for_each(|id| farm.start(id, version::NEWEST).expect("it is admitted"));
-    let refusal = set_code(&mut farm, admin, Code::new(2, 1)).unwrap_err();
-    assert!(refusal.to_string().contains("upgrade finish"), "{refusal}");
-    farm.versions(monitor::Request::FinishUpgrade);
     let client = farm.rig.connect_as(Certificate::Client);
     assert!(set_code(&mut farm, client, Code::new(2, 1)).is_err());
     assert!(call(&mut farm, admin, cold::Request::Report(Report::default())).is_err());

@@ -97,15 +97,6 @@ fn when_many_servers_fall_silent_together_their_sessions_decide() {
 }
 
 #[test]
-fn an_older_cluster_waits_for_the_session() {
-    let mut farm = Farm::new(version::OLDEST);
-    farm.pass(9000, &[1]);
-    assert_eq!(farm.groups_on(1), 32);
-    farm.pass(2000, &[1]);
-    assert_eq!(farm.groups_on(1), 0);
-}
-
-#[test]
 fn only_data_servers_have_primary_leases() {
     let mut farm = Farm::new(version::NEWEST);
     assert!(matches!(

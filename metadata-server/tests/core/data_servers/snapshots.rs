@@ -100,15 +100,3 @@ fn a_snapshot_waits_only_for_the_pools_of_its_tree() {
     }
     assert_eq!(is_ready, [false, true]);
 }
-
-#[test]
-fn holders_and_mirrors_are_recorded_only_after_the_upgrade() {
-    let mut farm = Farm::new(version::SNAPSHOTS);
-    let change = snapshot::MirrorChange::Begin { directory: InodeId::ROOT, late_after: None };
-    for request in [
-        snapshot::Request::ChangeMirror { place: b"host:/m".to_vec(), change },
-        snapshot::Request::HoldFor { snapshot: 1, holder: snapshot::Holder::Session, is_held: true },
-    ] {
-        assert_eq!(farm.snapshots(request), snapshot::Reply::NeedsUpgrade);
-    }
-}

@@ -17,14 +17,10 @@ fn format(farm: &Farm) -> Option<u32> {
 }
 
 #[test]
-fn nothing_new_is_written_until_every_server_is_ready() {
+fn the_version_rises_only_when_every_server_is_ready() {
     let mut farm = half_upgraded();
-    farm.configure("cache", "full").expect("an old setting");
-    assert!(
-        matches!(farm.configure("pg_autoscale", "on"), Err(MetaError::Refused(why)) if why.contains("upgrade finish"))
-    );
     let refused = farm.versions(monitor::Request::FinishUpgrade);
-    assert_eq!((refused.cluster, refused.obstacles.len(), format(&farm)), (OLDEST, 1, Some(9)));
+    assert_eq!((refused.cluster, refused.obstacles.len(), format(&farm)), (OLDEST, 1, Some(13)));
     assert!(refused.obstacles[0].starts_with("data server 3 speaks"));
     farm.rig.core.handle_disconnected(farm.servers[&3]);
     assert!(
@@ -41,8 +37,6 @@ fn nothing_new_is_written_until_every_server_is_ready() {
             (NEWEST, Some(13))
         );
     }
-    farm.configure("pg_autoscale", "on").expect("the cluster has it now");
-    assert_eq!(format(&farm), Some(13));
 }
 
 #[test]
@@ -75,4 +69,23 @@ fn an_older_server_that_is_not_in_the_map_yet_is_an_obstacle() {
     let connection = farm.rig.connect_server(Certificate::Data, 4);
     farm.rig.core.handle_announced(connection, Version::up_to(OLDEST));
     assert!(farm.versions(monitor::Request::FinishUpgrade).obstacles[0].starts_with("data server 4 speaks"));
+}
+
+/// A leader of the same state without a version, as the first release wrote it.
+pub(super) fn of_the_first_release(farm: &Farm) -> Rig {
+    let mut rows = BTreeMap::from_iter(farm.rig.core.rows().expect("memory"));
+    rows.remove(&key::system("protocol_version"));
+    rows.remove(&key::system("setting_pg_autoscale"));
+    rows.insert(key::system("format_version"), postcard::to_vec(&9_u32).expect("it encodes").into());
+    Rig::speaking(NEWEST, rows)
+}
+
+#[test]
+fn an_older_state_rises_with_its_first_transaction() {
+    let rig = of_the_first_release(&Farm::new(NEWEST));
+    let state = rig.core.machine().committed();
+    assert_eq!(load(&state, &key::system("protocol_version")).expect("memory"), Some(OLDEST));
+    assert_eq!(load(&state, &key::system("format_version")).expect("memory"), Some(13_u32));
+    let autoscale = load::<String>(&state, &key::system("setting_pg_autoscale")).expect("memory");
+    assert_eq!(autoscale, None, "it would move data");
 }

@@ -205,9 +205,7 @@ impl Groups {
     ) -> Result<(), StoreError> {
         let Some(replica) = self.replicas.get_mut(&pg) else { return Ok(()) };
         let (now, lease_until, store) = (self.now, self.lease_until, &mut Access::new(&self.store));
-        replica.set_primary_lease(self.primary_lease_until, true);
-        replica.enable_reinstatements();
-        replica.set_cluster_version(protocol::version::NEWEST);
+        replica.set_primary_lease(self.primary_lease_until);
         event(replica, &mut Context { now, lease_until, unix_s: now.0 / 1000, store });
         let outputs: Vec<Output> = std::iter::from_fn(|| replica.poll_output()).collect();
         outputs.into_iter().try_for_each(|output| self.carry_out(pg, output))

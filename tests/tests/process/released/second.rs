@@ -100,7 +100,6 @@ fn joined(scene: &Scene) -> anyhow::Result<()> {
         start_and_grow(&host)?;
         let on_node2 = |command: &str| format!("ZABFS_DIR=/var/lib/zabfs/node2/etc zabfs {command}");
         host.run("mkdir second")?;
-        host.refuses(&on_node2("disk add second"), "zabfs upgrade finish")?;
         host.wait("zabfs upgrade finish")?;
         host.run(&on_node2("disk replace 2 second"))?;
         host.wait("zabfs machine list | grep -E '^node1 +up .*Z$'")?;

@@ -167,9 +167,8 @@ pub(in crate::pg::primary) fn prepare(t: &mut Turn<'_, '_>, edit: &Edit) -> Judg
     let inner = bytes.start.next_multiple_of(block)..bytes.end / block * block;
     let first = chunk.data_in(&inner).first().map(|data| data.start..data.start + block);
     let has_promoted = if edit.is_punch {
-        let mut needed =
+        let needed =
             Vec::from_iter(edges.into_iter().filter(|edge| !encloses(bytes, edge)).chain(first.clone()));
-        needed.extend((!t.g.records_punches).then(|| blocks.clone()));
         let coded = needed.iter().find(|needed| chunk.coded_bytes(needed) > 0 && !bytes.is_empty());
         coded.map_or(Ok(false), |coded| t.promote(&chunk, coded, &fetched, Space::Reserve))?
     } else {

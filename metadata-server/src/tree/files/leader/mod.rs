@@ -12,7 +12,6 @@ use crate::tree::pipeline::{self, Growth, Query, Sender};
 use crate::tree::{Context, Flow, Step, sessions};
 use protocol::meta::{MetaError, MetaReply, MetaResponse, Push, ReadAnswer, ReadOp, Space, WriteOp};
 use protocol::settings::PG_AUTOSCALE;
-use protocol::version::AUTOSCALING;
 use protocol::{Errno, InodeId, Revision, SessionId};
 
 impl Query for ReadOp {
@@ -167,7 +166,7 @@ pub(crate) fn form_cluster(cx: &mut Context<'_>) -> Option<Result<(), MetaError>
     let result = cx.propose(|prep| {
         prep.bootstrap(size)?;
         raise_version(prep, version)?;
-        if version >= AUTOSCALING { configure(prep, PG_AUTOSCALE, Some("on")) } else { Ok(()) }
+        configure(prep, PG_AUTOSCALE, Some("on"))
     });
     Some(result)
 }

@@ -3,7 +3,7 @@
 //! A grant recalls nothing: it is made only if no other session uses the inode.
 
 use super::grant::grantee;
-use super::subtree::is_restricted;
+use super::subtree::is_paused;
 use crate::cluster::interface::Shutdown;
 use crate::state::{Dentry, Inode, StoreError, View, key, load};
 use crate::tree::Context;
@@ -92,34 +92,29 @@ fn may_grant(cx: &Context<'_>, session: SessionId) -> Result<bool> {
 pub(super) fn may_lease_new_file(cx: &Context<'_>, session: SessionId, parent: InodeId) -> Result<bool> {
     let state = cx.replica.machine.proposed();
     let Some(directory) = load::<Inode>(&state, &key::inode(parent))? else { return Ok(false) };
-    Ok(may_grant(cx, session)? && suits_deferring(cx, &state, &directory, true)?)
+    Ok(may_grant(cx, session)? && suits_deferring(cx, &state, &directory)?)
 }
 
 /// Whether an inode's place and kind allow deferred changes.
-fn suits_deferring(cx: &Context<'_>, state: &dyn View, inode: &Inode, has_terms: bool) -> Result<bool> {
+fn suits_deferring(cx: &Context<'_>, state: &dyn View, inode: &Inode) -> Result<bool> {
     Ok(inode.attr.nlink > 0
         && !cx.leases.scarcity.has(inode.pool)
         && flags(state, inode.attr.inode)? == Flags::NONE
         && !is_exported(state, inode)?
-        && !is_restricted(cx, state, inode, !has_terms)?
+        && !is_paused(cx, state, inode)?
         && !has_watcher(state, inode, cx.replica.machine.time(cx.now.wall))?)
 }
 
-/// Those of the wanted leases that can be granted. Below a quota that takes terms.
-pub(super) fn choose_grants(
-    cx: &Context<'_>,
-    session: SessionId,
-    batch: &Batch,
-    has_terms: bool,
-) -> Result<Vec<Granted>> {
+/// Those of the wanted leases that can be granted.
+pub(super) fn choose_grants(cx: &Context<'_>, session: SessionId, batch: &Batch) -> Result<Vec<Granted>> {
     let may_grant = !batch.wanted.is_empty() && may_grant(cx, session)?;
     let (state, mut granted) = (cx.replica.machine.proposed(), Vec::<Granted>::new());
     for (id, count) in batch.wanted.iter().take(if may_grant { GRANTS_MAX } else { 0 }) {
-        let Some(covers_names) = is_unused(cx, &state, (session, has_terms), *id)? else { continue };
+        let Some(covers_names) = is_unused(cx, &state, session, *id)? else { continue };
         granted.push(Granted { inode: *id, covers_names, is_named: true });
         let count = (*count as usize).min(GRANTS_MAX.saturating_sub(granted.len()));
         for inode in if count > 0 { siblings(&state, *id, count)? } else { Vec::new() } {
-            if is_unused(cx, &state, (session, has_terms), inode)? == Some(true) {
+            if is_unused(cx, &state, session, inode)? == Some(true) {
                 granted.push(Granted { inode, covers_names: true, is_named: false });
             }
         }
@@ -130,12 +125,7 @@ pub(super) fn choose_grants(
 }
 
 /// `None` if the inode cannot be leased; otherwise whether its names can.
-fn is_unused(
-    cx: &Context<'_>,
-    state: &dyn View,
-    (session, has_terms): (SessionId, bool),
-    id: InodeId,
-) -> Result<Option<bool>> {
+fn is_unused(cx: &Context<'_>, state: &dyn View, session: SessionId, id: InodeId) -> Result<Option<bool>> {
     let (leases, now) = (&cx.leases, cx.now.ms);
     let Some(inode) = load::<Inode>(state, &key::inode(id))? else { return Ok(None) };
     let is_unused = leases.table.holders(id, Parts::CONTENTS, Some(session)).is_empty()
@@ -145,16 +135,9 @@ fn is_unused(
         && holder(state, id)?.is_none()
         && writers(state, &inode)?.iter().all(|writer| *writer == session)
         && !cx.replica.machine.open.is_running_elsewhere(session, id)
-        && !could_not_write(cx, state, session, &inode)?
         && !is_passed_through(cx, state, session, &inode)?
-        && suits_deferring(cx, state, &inode, has_terms)?;
+        && suits_deferring(cx, state, &inode)?;
     Ok(is_unused.then(|| leases.table.holders(id, Parts::NAME, Some(session)).is_empty()))
-}
-
-/// Whether the session's client is too old to write to this file, which has snapshots. It must not buffer writes then.
-fn could_not_write(cx: &Context<'_>, state: &dyn View, session: SessionId, inode: &Inode) -> Result<bool> {
-    let is_old = cx.replica.attached.get(&session).is_some_and(|client| !cx.replica.knows_stamps(*client));
-    Ok(is_old && inode.attr.kind == FileKind::File && Coverage::new(state)?.stamp(inode.attr.inode)? > 0)
 }
 
 /// Whether another session uses a directory below this one. If the holder died, every path through it would wait.

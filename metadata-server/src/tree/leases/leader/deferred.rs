@@ -7,7 +7,7 @@ use super::grant::update_for;
 use super::recall::notify;
 use super::scarcity::may_stage;
 use super::subtree::check_entering_quota;
-use super::terms::{describe_terms, has_terms};
+use super::terms::describe_terms;
 use crate::replica::{Next, Pace};
 use crate::state::PrepError;
 use crate::tree::guard::{self, Guard, Verdict};
@@ -18,14 +18,13 @@ use protocol::batch::{Batch, Tail, changes_names};
 use protocol::call::{Notice, Reply};
 use protocol::meta::{MetaError, MetaReply, WriteOp};
 use protocol::terms::Extras;
-use protocol::version::TAILS;
 use protocol::{FileKind, InodeId, SessionId};
 use std::ops::Range;
 
-/// A [`Batch`], whichever message it came in. Only one with extras is answered with terms.
+/// A [`Batch`], whichever message it came in.
 pub(crate) struct CommitBatch<'a> {
     batch: &'a Batch,
-    extras: Option<&'a Extras>,
+    extras: &'a Extras,
     tail: Option<&'a Tail>,
     offer: Offer,
     /// It has changed a watched path.
@@ -33,13 +32,8 @@ pub(crate) struct CommitBatch<'a> {
 }
 
 impl<'a> CommitBatch<'a> {
-    pub(crate) fn new(batch: &'a Batch, extras: Option<&'a Extras>) -> Self {
-        Self { batch, extras, tail: None, offer: Offer::default(), is_watched: false }
-    }
-
-    /// Adds a tail, unless the next leader could be one that cannot repeat its answer.
-    pub(crate) fn with_tail(self, cx: &Context<'_>, tail: &'a Tail) -> Self {
-        Self { tail: (cx.replica.machine.cluster_version() >= TAILS).then_some(tail), ..self }
+    pub(crate) fn new(batch: &'a Batch, extras: &'a Extras, tail: Option<&'a Tail>) -> Self {
+        Self { batch, extras, tail, offer: Offer::default(), is_watched: false }
     }
 
     fn admit_tail(&mut self, cx: &mut Context<'_>, sender: Sender, tail: &Tail) -> Result<(), MetaError> {
@@ -83,12 +77,10 @@ impl Operation for CommitBatch<'_> {
     }
 
     fn admit(&mut self, cx: &mut Context<'_>, sender: Sender) -> Result<(), MetaError> {
-        let extras = self.extras.filter(|_| has_terms(cx));
-        let staging = extras.and_then(|extras| extras.staging.as_ref());
+        let staging = self.extras.staging.as_ref();
         self.offer.has_space = staging.is_some_and(|(pool, _)| may_stage(cx, *pool));
-        self.offer.keeps_staging = cx.replica.speaks(sender.client, TAILS);
         let chosen = keep_read_leases(cx, sender.session, self.batch)
-            .and_then(|()| choose_grants(cx, sender.session, self.batch, extras.is_some()));
+            .and_then(|()| choose_grants(cx, sender.session, self.batch));
         self.offer.leases = cx.replica.stored(chosen)?;
         guard::retain_in_scope(cx, sender.client, &mut self.offer.leases, |guard, granted| {
             Ok(guard.may_defer(granted.inode)?)
@@ -122,17 +114,17 @@ impl Operation for CommitBatch<'_> {
             Some((tail, (outcome, reply))) => (outcome, Some((reply, effects, tail.created))),
             None => (pipeline::unpack(Ok((stored, None)))?, None),
         };
-        let wanted = self.extras.map(|extras| extras.staging.clone().map_or(0..0, |(_, numbers)| numbers));
+        let wanted = self.extras.staging.clone().map_or(0..0, |(_, numbers)| numbers);
         Ok(Step::then(move |cx| answer_batch(cx, sender, outcome, wanted, tail)).at(Pace::Urgent))
     }
 }
 
-/// The batch is applied. If it had extras, these are the inode numbers that it `wanted` tickets for.
+/// The batch is applied. It `wanted` tickets for these inode numbers.
 fn answer_batch(
     cx: &mut Context<'_>,
     sender: Sender,
     mut outcome: Outcome,
-    wanted: Option<Range<u64>>,
+    wanted: Range<u64>,
     tail: Option<(MetaReply, Option<Effects>, Option<InodeId>)>,
 ) -> Flow {
     let client = sender.client;
@@ -146,9 +138,6 @@ fn answer_batch(
     }
     let batched = describe_outcome(cx, session, outcome);
     let batched = cx.replica.stored(batched)?;
-    let Some(wanted) = wanted.filter(|_| has_terms(cx)) else {
-        return Ok(Next::Answer(Reply::Batched(batched)));
-    };
     let terms = describe_terms(cx, session, &batched, wanted);
     let terms = cx.replica.stored(terms)?;
     Ok(Next::Answer(match tail {

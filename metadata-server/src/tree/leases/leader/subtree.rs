@@ -111,29 +111,24 @@ pub(super) fn may_reserve(cx: &mut Context<'_>, id: InodeId) -> Result<bool, Met
         return Ok(true);
     }
     let check = |state: &dyn View| match row::<Inode>(state, &key::inode(id))? {
-        Some(file) => is_restricted(cx, state, &file, false).map(|is_paused| !is_paused),
+        Some(file) => is_paused(cx, state, &file).map(|is_paused| !is_paused),
         None => Ok(true),
     };
     let checked = check(&cx.replica.machine.proposed());
     cx.replica.stored(checked)
 }
 
-/// Whether an inode is below a directory that is paused or, if `by_quotas`, has a quota.
-pub(super) fn is_restricted(
-    cx: &Context<'_>,
-    state: &dyn View,
-    inode: &Inode,
-    by_quotas: bool,
-) -> Result<bool, StoreError> {
-    let (ledger, paused, now) = (Ledger::load(state)?, &cx.leases.paused, cx.now.ms);
-    let by_quotas = by_quotas && ledger.quotas > 0;
-    if !by_quotas && paused.is_empty(now) {
+/// Whether an inode is below a directory that is paused.
+pub(super) fn is_paused(cx: &Context<'_>, state: &dyn View, inode: &Inode) -> Result<bool, StoreError> {
+    let (paused, now) = (&cx.leases.paused, cx.now.ms);
+    if paused.is_empty(now) {
         return Ok(false);
     }
-    let is_marked = |directory| {
-        Ok(paused.has(now, directory) || (by_quotas && state.get(&key::quota(directory))?.is_some()))
-    };
-    is_within(&mut Ancestors::new(state, is_marked), ledger, inode)
+    is_within(
+        &mut Ancestors::new(state, |directory| Ok(paused.has(now, directory))),
+        Ledger::load(state)?,
+        inode,
+    )
 }
 
 /// *Busy*, with a recall, if a rename would take a file to another quota while the caller has its write-behind lease.

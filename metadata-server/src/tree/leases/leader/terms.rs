@@ -48,10 +48,6 @@ fn describe_grant(
     Ok(terms)
 }
 
-pub(super) fn has_terms(cx: &Context<'_>) -> bool {
-    cx.replica.machine.cluster_version() >= version::TERMS
-}
-
 /// The tickets are signed when the answer leaves.
 pub(super) fn describe_terms(
     cx: &Context<'_>,

@@ -36,7 +36,7 @@ impl<'a> ChangeLease<'a> {
         ticket: Option<QueueTicket>,
         snapshots: &'a Snapshots,
     ) -> Self {
-        let allowed = Allowed { upgrade: false, write: true, reserve: false, stamps: false };
+        let allowed = Allowed { upgrade: false, write: true, reserve: false };
         Self { change, qualifier, ticket, snapshots, allowed }
     }
 }
@@ -73,7 +73,6 @@ impl Operation for ChangeLease<'_> {
             reserve: self.change.reserve && may_reserve(cx, id)?,
             upgrade: may_upgrade(cx, id, self.ticket),
             write: self.allowed.write && cx.replica.may_write(sender.client),
-            stamps: cx.replica.knows_stamps(sender.client),
         };
         Ok(())
     }

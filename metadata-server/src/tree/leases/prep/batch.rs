@@ -15,7 +15,6 @@ use protocol::inode_flags::FLAGS_XATTR;
 use protocol::meta::{MetaError, MetaReply, POOL_XATTR, WriteOp};
 use protocol::qualifier::Qualifier;
 use protocol::terms::{CAPABILITY_XATTR, Extras};
-use protocol::version::{LARGE_TRANSACTIONS, TERMS};
 use protocol::{InodeId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -49,8 +48,6 @@ pub(crate) struct Offer {
     pub(crate) leases: Vec<Granted>,
     /// The pool in which the session wants to stage files surely has space for them.
     pub(crate) has_space: bool,
-    /// The session gives its right to stage files back by itself, so that can outlast its leases.
-    pub(crate) keeps_staging: bool,
 }
 
 /// A lease that the leader has decided to grant.
@@ -115,7 +112,7 @@ pub(crate) fn creator(state: &dyn View, id: InodeId) -> std::result::Result<Opti
 pub(crate) fn execute_batch(
     prep: &mut Prep<'_>,
     session: SessionId,
-    (batch, extras, tail): (&Batch, Option<&Extras>, Option<&Tail>),
+    (batch, extras, tail): (&Batch, &Extras, Option<&Tail>),
     offer: Offer,
 ) -> Result<(Outcome, Option<MetaReply>)> {
     prep.check_open(session)?;
@@ -127,14 +124,11 @@ pub(crate) fn execute_batch(
     let is_first = stored.is_none();
     let (mut reserved, time) = (stored.unwrap_or_default(), prep.time);
     prep.is_deferred = true;
-    let mut qualifiers = extras.iter().flat_map(|extras| &extras.qualifiers).peekable();
-    let has_terms = cluster_version(&prep.draft)? >= TERMS;
+    let mut qualifiers = extras.qualifiers.iter().peekable();
     for (index, change) in (0..).zip(&batch.changes) {
         prep.time = change.time;
         prep.qualifier = qualifiers.next_if(|(of, _)| *of == index).map(|(_, qualifier)| *qualifier);
-        coordination::as_step(prep, |prep| {
-            execute_deferred(prep, session, (change, has_terms), &mut reserved)
-        })?;
+        coordination::as_step(prep, |prep| execute_deferred(prep, session, change, &mut reserved))?;
     }
     if !quota::draw_allowances(prep, session)? {
         return refuse("the changes exceed the session's allowance below a quota");
@@ -153,10 +147,7 @@ pub(crate) fn execute_batch(
     let Some(room) = batch::SESSION_LEASES_MAX.checked_sub(reserved.leases as usize) else {
         return refuse(format!("a session has at most {} write-behind leases", batch::SESSION_LEASES_MAX));
     };
-    let extras = extras.filter(|_| has_terms);
-    if let Some(extras) = extras {
-        quota::renew_allowances(prep, session, &extras.quotas)?;
-    }
+    quota::renew_allowances(prep, session, &extras.quotas)?;
     let mut granted = Vec::new();
     for lease in offer.leases.into_iter().take(room) {
         if quota::allow_lease(prep, session, lease.inode)? {
@@ -169,11 +160,8 @@ pub(crate) fn execute_batch(
         return Err(MetaError::Busy.into());
     }
     let numbers = batch.reserve.then(|| reserve_numbers(prep, &mut reserved)).transpose()?;
-    if let Some(extras) = extras {
-        let wish = extras.staging.as_ref().filter(|_| reserved.leases > 0 || offer.keeps_staging);
-        let wish = wish.map(|(pool, numbers)| (*pool, numbers.end));
-        renew_staging(prep, session, (wish, offer.has_space), &reserved)?;
-    }
+    let wish = extras.staging.as_ref().map(|(pool, numbers)| (*pool, numbers.end));
+    renew_staging(prep, session, (wish, offer.has_space), &reserved)?;
     prep.draft.put(key::reserved(session), encode(&reserved));
     if is_first {
         prep.raise_format();
@@ -210,7 +198,7 @@ fn take_number(prep: &mut Prep<'_>, number: InodeId, reserved: &mut Reserved) ->
 fn execute_deferred(
     prep: &mut Prep<'_>,
     session: SessionId,
-    (change, has_terms): (&Deferred, bool),
+    change: &Deferred,
     reserved: &mut Reserved,
 ) -> Result<()> {
     let is_legal = |qualifier| {
@@ -225,9 +213,9 @@ fn execute_deferred(
             (*parent, Some(*other))
         }
         WriteOp::Setattr { inode, .. } | WriteOp::WriteInline { inode, .. } => (*inode, None),
-        WriteOp::CommitWrite { inode, .. } if has_terms => (*inode, None),
+        WriteOp::CommitWrite { inode, .. } => (*inode, None),
         WriteOp::Setxattr { inode, name, .. } | WriteOp::Removexattr { inode, name }
-            if has_terms && ![POOL_XATTR, FLAGS_XATTR, CAPABILITY_XATTR].contains(&&name[..]) =>
+            if ![POOL_XATTR, FLAGS_XATTR, CAPABILITY_XATTR].contains(&&name[..]) =>
         {
             (*inode, None)
         }
@@ -278,11 +266,9 @@ pub(crate) fn release_write_behind(
 ) -> Result<Option<key::Key>> {
     let Some(own) = prep.load::<Reserved>(&key::reserved(session))? else { return Ok(None) };
     quota::renew_allowances(prep, session, &[])?;
-    // An older leader would not go on.
-    let limit = if cluster_version(&prep.draft)? < LARGE_TRANSACTIONS { usize::MAX } else { SEARCHED_MAX };
     let (from, end) = (from.max(&[key::WRITE_BEHIND]), [key::WRITE_BEHIND + 1]);
-    let rows = if own.leases > 0 { prep.draft.scan(from, &end, limit)? } else { Vec::new() };
-    let next = rows.get(limit - 1).map(|(row, _)| [&row[..], &[0]].concat());
+    let rows = if own.leases > 0 { prep.draft.scan(from, &end, SEARCHED_MAX)? } else { Vec::new() };
+    let next = rows.get(SEARCHED_MAX - 1).map(|(row, _)| [&row[..], &[0]].concat());
     let mut by_holder = BTreeMap::<SessionId, Vec<key::Key>>::new();
     for (row, value) in rows {
         if let Ok(holder) = postcard::from_bytes(&value) {

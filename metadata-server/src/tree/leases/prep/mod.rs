@@ -29,8 +29,6 @@ pub(crate) struct Allowed {
     pub(crate) write: bool,
     /// A new or longer append reservation.
     pub(crate) reserve: bool,
-    /// Writing to a file with snapshots: the client stamps its writes.
-    pub(crate) stamps: bool,
 }
 
 pub(super) fn change_lease(
@@ -66,9 +64,6 @@ pub(super) fn change_lease(
         // Writes that were buffered under a write-behind lease have been acknowledged.
         if allowed.write && holder(&prep.draft, id)? != Some(session) {
             prep.check_write(session, id, true)?;
-        }
-        if allowed.write && !allowed.stamps {
-            snapshot::check_unstamped(prep, id)?;
         }
         if held == WriteMode::None {
             snapshot::check_stamp(prep, &inode)?;

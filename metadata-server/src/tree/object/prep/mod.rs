@@ -72,9 +72,6 @@ enum Source<'a> {
 
 impl Changer<'_, '_> {
     fn execute(&mut self, op: &Op) -> Result<Outcome> {
-        if op.since() > protocol::version::OBJECTS && op.since() > cluster_version(&self.prep.draft)? {
-            return Err(Refusal::NeedsUpgrade.into());
-        }
         self.terms = self.tree().terms(self.context)?;
         if matches!(op, Op::CreateBucket | Op::CreateBucketWith(_)) {
             self.create_bucket()?;

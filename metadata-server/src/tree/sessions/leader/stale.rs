@@ -24,7 +24,6 @@ use protocol::locks::LockTable;
 use protocol::meta::{LockEntry, LockRequest, LockResource, MetaError, SessionStatus};
 use protocol::presence::{PLACE_BYTES_MAX, Presence, Stop};
 use protocol::text::escape;
-use protocol::version::STALE_SESSIONS;
 use protocol::{InodeId, SessionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -118,13 +117,10 @@ pub(crate) fn announce(cx: &mut Context<'_>, client: ClientId, presence: Presenc
         Some(stop) => drop(stopped.insert(session, stop)),
         None => drop(stopped.remove(&session)),
     }
-    let state = cx.replica.machine.proposed();
-    let found = cluster_version(&state).and_then(|version| Ok((version, grace(&state, session)?)));
-    drop(state);
+    let found = grace(&cx.replica.machine.proposed(), session);
     match cx.replica.stored(found)? {
-        (..STALE_SESSIONS, _) => Ok(Next::Answer(Reply::Announced(false))),
-        (_, Some(_)) => settle(Step::Answer(Reply::Announced(true))),
-        (_, None) => pipeline::change(
+        Some(_) => settle(Step::Answer(Reply::Announced(true))),
+        None => pipeline::change(
             cx,
             Growth::Exempt,
             |prep| grant_grace(prep, session),

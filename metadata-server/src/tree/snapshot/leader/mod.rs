@@ -106,11 +106,6 @@ impl Snapshots {
             Request::Schedule { directory, keep } => {
                 pipeline::change(cx, Growth::Exempt, |prep| schedule_snapshots(prep, directory, &keep), done)
             }
-            Request::HoldFor { .. } | Request::ChangeMirror { .. }
-                if cx.replica.machine.cluster_version() < version::SAFE_BACKUPS =>
-            {
-                say(Reply::NeedsUpgrade)
-            }
             Request::HoldFor { snapshot, holder, is_held } => pipeline::change(
                 cx,
                 Growth::Exempt,

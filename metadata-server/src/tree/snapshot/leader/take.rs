@@ -106,7 +106,6 @@ impl Snapshots {
             PrepError::Refused(error) => error,
             PrepError::Store(error) => cx.replica.store_failed(&error),
         })?;
-        check_mounts_stamp(cx)?;
         let (root, now) = (wanted.root, cx.now.ms);
         let attempts = &mut self.taking.attempts;
         if attempts.len() >= ATTEMPTS_MAX && !attempts.contains_key(&root) {
@@ -264,19 +263,5 @@ fn describe_session(cx: &Context<'_>, session: SessionId) -> String {
             format!("session {session} ({} on {})", escape(&info.mountpoint), escape(&info.host))
         }
         None => format!("the ended session {session}"),
-    }
-}
-
-/// An older mount would get EROFS for its next write.
-fn check_mounts_stamp(cx: &Context<'_>) -> Result<(), MetaError> {
-    let mut attached = cx.replica.attached.iter().filter(|(session, _)| {
-        cx.replica.clocks.get(session).is_some_and(|clock| clock.session.info.mountpoint.starts_with('/'))
-    });
-    match attached.find(|(_, client)| cx.replica.may_write(**client) && !cx.replica.knows_stamps(**client)) {
-        Some((session, _)) => Err(MetaError::Refused(format!(
-            "{} runs an older release, which cannot write to files with snapshots: upgrade it, and mount again",
-            describe_session(cx, *session)
-        ))),
-        None => Ok(()),
     }
 }

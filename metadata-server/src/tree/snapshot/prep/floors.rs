@@ -14,7 +14,6 @@ use crate::tree::snapshot::coverage::Cover;
 use crate::tree::snapshot::{history, rows};
 use protocol::data_call::{STAMP_FLOORS, stamp_floor_key};
 use protocol::meta::MetaError;
-use protocol::version::SAFE_BACKUPS;
 use protocol::{InodeId, MapEpoch, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +35,7 @@ pub(crate) fn take_silent(
     for lease in leases.iter() {
         silent.extend(grace(state, lease.0)?.flatten().map(|_| *lease));
     }
-    if silent.is_empty() || cluster_version(state)? < SAFE_BACKUPS {
+    if silent.is_empty() {
         return Ok(BTreeSet::new());
     }
     let present =

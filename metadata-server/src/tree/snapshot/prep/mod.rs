@@ -30,7 +30,6 @@ use protocol::snapshot::{
     Period, Retention, SCHEDULES_MAX, SNAPSHOTS_MAX, State, split_name,
 };
 use protocol::text::escape;
-use protocol::version::{SAFE_BACKUPS, SNAPSHOTS};
 use protocol::{EntryName, Errno, InodeId, SessionId};
 use std::collections::BTreeMap;
 
@@ -47,18 +46,10 @@ pub(crate) struct Wanted {
     pub(crate) is_held: bool,
 }
 
-fn check_version(state: &dyn View) -> Result<()> {
-    match cluster_version(state)? >= SNAPSHOTS {
-        true => Ok(()),
-        false => refuse("snapshots need a finished upgrade: run 'zabfs upgrade finish'"),
-    }
-}
-
 impl Wanted {
     /// Refuses what no waiting would make possible.
     pub(crate) fn check(&self, state: &dyn View) -> Result<()> {
         let (name, ledger) = (self.name.as_bytes(), Ledger::load(state)?);
-        check_version(state)?;
         let reserve = if name.starts_with(SAFETY_PREFIX.as_bytes()) { SAFETY_RESERVE } else { 0 };
         let root = load::<Inode>(state, &key::inode(self.root))?;
         match root.filter(|root| root.attr.nlink > 0) {
@@ -117,14 +108,12 @@ pub(super) fn take_snapshot(
     prep.draft.put(rows::of_key(root), encode(&[ids, vec![id]].concat()));
     prep.draft.put(rows::name_key(root, name.as_bytes()), encode(&id));
     prep.draft.put(rows::work_key(State::Pending, root, id), bytes::Bytes::new());
-    if cluster_version(&prep.draft)? >= SAFE_BACKUPS {
-        let above = gates::above(&prep.draft, root)?;
-        if !above.is_empty() {
-            prep.draft.put(gates::key(id), encode(&above));
-        }
-        if prep.draft.get(&rows::first_whole_key())?.is_none() {
-            prep.draft.put(rows::first_whole_key(), encode(&id));
-        }
+    let above = gates::above(&prep.draft, root)?;
+    if !above.is_empty() {
+        prep.draft.put(gates::key(id), encode(&above));
+    }
+    if prep.draft.get(&rows::first_whole_key())?.is_none() {
+        prep.draft.put(rows::first_whole_key(), encode(&id));
     }
     let record =
         Record { root, name, time: prep.time, state: State::Pending, period, is_held, nonce, path, silent };
@@ -239,7 +228,6 @@ pub(super) fn schedule_snapshots(prep: &mut Prep<'_>, root: InodeId, keep: &Rete
         prep.draft.delete(Scheduled::key(root));
         return old.map_or(Ok(()), |_| change_ledger(prep, |ledger| ledger.schedules -= 1));
     }
-    check_version(&prep.draft)?;
     prep.directory(root)?;
     keep.check().or_else(refuse)?;
     if old.is_none() {

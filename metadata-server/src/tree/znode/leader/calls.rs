@@ -78,10 +78,7 @@ pub(crate) fn read_znode(cx: &mut Context<'_>, client: ClientId, read: &Read) ->
 
 fn show_export(cx: &mut Context<'_>) -> Flow {
     let export = record::export(&cx.replica.machine.committed());
-    let export = cx
-        .replica
-        .stored(export)?
-        .map(|row| export::Export { directory: row.directory, is_served: row.is_served });
+    let export = cx.replica.stored(export)?.map(|row| export::Export::new(row.directory, row.is_served));
     Ok(Next::Answer(Reply::Export(export)))
 }
 

@@ -5,7 +5,6 @@ use crate::state::StoreError;
 use crate::tree::znode::read::{self, Reader};
 use crate::tree::znode::{census, record};
 use protocol::SessionId;
-use protocol::version::FULL_ZOOKEEPER;
 use protocol::znode::{Error, Id, PAGE_NAMES_MAX, Read, Reading};
 use std::fmt::Write;
 use zab::{Membership, Role};
@@ -53,14 +52,12 @@ impl Host for ZnodeHost<'_> {
     fn terms(&self) -> Terms {
         Terms {
             request_bytes_max: self.replica.machine.buffer_bytes() - 1,
-            has_renewals: self.replica.machine.cluster_version() >= FULL_ZOOKEEPER,
             page_names: Some(self.page_names()),
         }
     }
 
     fn is_closed(&self, path: &str) -> bool {
-        self.replica.machine.cluster_version() >= FULL_ZOOKEEPER
-            && self.stored(read::is_closed(&self.replica.machine.committed(), path)).unwrap_or(false)
+        self.stored(read::is_closed(&self.replica.machine.committed(), path)).unwrap_or(false)
     }
 
     fn census(&self) -> Option<Census> {

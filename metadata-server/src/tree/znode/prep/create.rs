@@ -5,7 +5,7 @@ use super::former::take_former;
 use super::log::note_child;
 use super::set::put_contents;
 use super::sweep::schedule_sweep_of;
-use super::{Caller, Result, forget_znode, is_full_zookeeper, mode_for, put_znode, served_tree, uncounted};
+use super::{Caller, Result, forget_znode, mode_for, put_znode, served_tree, uncounted};
 use crate::state::{Inode, RESERVED_NAME, key};
 use crate::tree::Prep;
 use crate::tree::znode::constant_name;
@@ -53,9 +53,6 @@ pub(super) fn create_znode(prep: &mut Prep<'_>, caller: Caller<'_>, new: &New<'_
     let is_reserved = parent.id() == tree.top && name.as_bytes() == RESERVED_NAME;
     let is_long = name.len() > NAME_BYTES_MAX;
     if !path::is_legal(&path) || name == DATA_NAME || !path::fits(&path) || is_reserved {
-        return Err(Error::BadPath.into());
-    }
-    if is_long && !is_full_zookeeper(prep)? {
         return Err(Error::BadPath.into());
     }
     let entry = entry_of(&path)?;

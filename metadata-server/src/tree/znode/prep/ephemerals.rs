@@ -10,7 +10,6 @@ use crate::tree::znode::Fault;
 use crate::tree::znode::log::PAGE_BYTES_MAX;
 use crate::tree::{Prep, sessions};
 use bytes::Bytes;
-use protocol::version::LARGE_TRANSACTIONS;
 use protocol::znode::{EPHEMERAL_BYTES_MAX, EPHEMERALS_MAX, Error};
 use protocol::{InodeId, SessionId};
 
@@ -23,7 +22,7 @@ pub(super) fn count_ephemeral(prep: &mut Prep<'_>, owner: SessionId, path: &str,
     let (count, bytes) = match prep.load::<(usize, usize)>(&row)? {
         Some((count, bytes)) if is_new => (count + 1, bytes + path.len()),
         Some((count, bytes)) => (count.saturating_sub(1), bytes.saturating_sub(path.len())),
-        None if is_new && cluster_version(&prep.draft)? >= LARGE_TRANSACTIONS => (1, path.len()),
+        None if is_new => (1, path.len()),
         None => return Ok(()),
     };
     if count > EPHEMERALS_MAX || bytes > EPHEMERAL_BYTES_MAX {
@@ -83,18 +82,14 @@ fn remove_ephemerals(
     mut next: key::Key,
     mut removed: usize,
 ) -> state::Result<bool> {
-    let (count_max, bytes_max, page_bytes_max) = match cluster_version(&prep.draft)? {
-        ..LARGE_TRANSACTIONS => (4096, 2 << 20, PAGE_BYTES_MAX / 2),
-        _ => (EPHEMERALS_MAX, WHOLE_BYTES_MAX / 2, 2 * EPHEMERAL_BYTES_MAX),
-    };
     let end = key::prefix_end(&key::prefix1(key::EPHEMERAL, session.0));
     loop {
         let rows = prep.draft.scan(&next, &end, BATCH)?;
         let is_last = rows.len() < BATCH;
         for (row, path) in rows {
-            let is_full =
-                prep.draft.bytes() + prep.events.bytes > bytes_max || prep.events.page_bytes > page_bytes_max;
-            if removed == count_max || is_full {
+            let is_full = prep.draft.bytes() + prep.events.bytes > WHOLE_BYTES_MAX / 2
+                || prep.events.page_bytes > 2 * EPHEMERAL_BYTES_MAX;
+            if removed == EPHEMERALS_MAX || is_full {
                 return Ok(false);
             }
             let id = InodeId(key::number_at(&row, 9).unwrap_or_default());

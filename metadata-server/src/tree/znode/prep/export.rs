@@ -48,8 +48,7 @@ pub(crate) fn change_export(prep: &mut Prep<'_>, step: &Step) -> Result<Option<E
         (Step::Abort(_), Some(_)) => {}
         _ => return refused("the export was aborted or replaced meanwhile"),
     }
-    Ok(current_export(prep)?
-        .map(|export| Export { directory: export.directory, is_served: export.is_served }))
+    Ok(current_export(prep)?.map(|export| Export::new(export.directory, export.is_served)))
 }
 
 fn begin_export(prep: &mut Prep<'_>, directory: InodeId) -> Result<()> {

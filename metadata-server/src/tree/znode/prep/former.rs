@@ -1,7 +1,7 @@
 //! Editors, `git`, `tar` and `install` save a file by removing its name and making it anew. So the ACL and the long name of a znode
 //! that a mount removes are remembered by path, for the next file that a mount puts there.
 
-use super::{Result, is_full_zookeeper};
+use super::Result;
 use crate::state::key::{self, Key};
 use crate::state::{View, encode};
 use crate::tree::Prep;
@@ -47,7 +47,7 @@ pub(super) fn put_former(
     long_name: Option<String>,
 ) -> Result<()> {
     take_former(prep, path)?;
-    if (access == Access::Inherited && long_name.is_none()) || !is_full_zookeeper(prep)? {
+    if access == Access::Inherited && long_name.is_none() {
         return Ok(());
     }
     let mut ledger: Ledger = prep.load(&ledger_key())?.unwrap_or_default();

@@ -3,9 +3,7 @@
 //! A transaction's key changes lose order, repetition and deleted paths, so its events are a row of their own.
 
 use super::set::directory_data_changed;
-use super::{
-    CHANGE_BYTES_MAX, Result, current_export, is_export_served, is_full_zookeeper, put_export, served_tree,
-};
+use super::{CHANGE_BYTES_MAX, Result, current_export, is_export_served, put_export, served_tree};
 use crate::state::{self, Inode, View, encode_row, key};
 use crate::tree::Prep;
 use crate::tree::znode::Fault;
@@ -74,7 +72,7 @@ pub(super) fn note_opened_below(prep: &mut Prep<'_>, path: &str) {
 /// Clients hear of a closed znode when it is opened: until then they could not read it, and would lose their watches.
 fn listeners(prep: &Prep<'_>, kind: EventKind, node: &Node) -> Result<Option<Vec<Acl>>> {
     let rights = served_tree(prep)?.rights(node)?;
-    let is_silent = rights.is_closed() && kind != EventKind::Deleted && is_full_zookeeper(prep)?;
+    let is_silent = rights.is_closed() && kind != EventKind::Deleted;
     Ok(if is_silent { Some(Vec::new()) } else { rights.into_listeners() })
 }
 
@@ -87,7 +85,9 @@ pub(super) fn note_data(prep: &mut Prep<'_>, path: String, node: &Node) -> Resul
 
 /// The last step of every transaction: writes its events to the log.
 pub(crate) fn log_events(prep: &mut Prep<'_>) -> state::Result<()> {
-    let Some(mut export) = current_export(prep)?.filter(|export| export.is_served) else { return Ok(()) };
+    if !is_export_served(prep)? {
+        return Ok(());
+    }
     // An operation that notes any event notes all of its own.
     if prep.events.list.len() == prep.events.incidental {
         for file in written_files(prep) {
@@ -96,18 +96,10 @@ pub(crate) fn log_events(prep: &mut Prep<'_>) -> state::Result<()> {
     }
     if !prep.events.list.is_empty() {
         let ends = prep.events.row_ends.iter().copied().chain([prep.events.list.len()]);
-        let (mut start, has_blocks) = (0, is_full_zookeeper(prep)?);
+        let mut start = 0;
         for (index, end) in (0..).zip(ends) {
             let row = encode_row(&&prep.events.list[std::mem::replace(&mut start, end)..end]);
-            if has_blocks {
-                prep.draft.put(vec![key::NEW_EVENTS, index], row);
-            } else {
-                export.event_bytes += row.len() as u64 + ROW_BYTES;
-                prep.draft.put(key::event_row(prep.revision, index), row);
-            }
-        }
-        if !has_blocks {
-            put_export(prep, Some(export));
+            prep.draft.put(vec![key::NEW_EVENTS, index], row);
         }
     }
     Ok(())

@@ -41,7 +41,6 @@ use crate::tree::{Prep, coordination, quota};
 use create::{New, create_znode};
 use delete::delete_znode;
 use protocol::meta::MetaError;
-use protocol::version::FULL_ZOOKEEPER;
 use protocol::znode::{ANY_VERSION, Error, Failure, Id, Op, Outcome, Outcomes};
 use protocol::{Errno, InodeId, SessionId};
 use set::{advance, check_znode, restore_stat, restore_zxids, set_acl, set_data};
@@ -91,11 +90,7 @@ pub(super) fn change_znodes(
                 outcome_bytes += path.len();
             }
             let bytes = prep.draft.bytes() + prep.events.bytes + outcome_bytes;
-            let is_large = bytes > CHANGE_BYTES_MAX || prep.events.page_bytes > PAGE_BYTES_MAX;
-            if outcome_bytes > caller.reply_bytes_max
-                || bytes > LARGE_CHANGE_BYTES_MAX
-                || (is_large && !is_full_zookeeper(prep)?)
-            {
+            if outcome_bytes > caller.reply_bytes_max || bytes > LARGE_CHANGE_BYTES_MAX {
                 return Err(Error::TooLarge.into());
             }
             growth_max.filter(|_| index + 1 == ops.len()).map_or(Ok(()), |most| prep.check_room(most))?;
@@ -143,13 +138,6 @@ fn apply_op(prep: &mut Prep<'_>, caller: Caller<'_>, op: &Op) -> Result<Outcome>
         Op::RestoreZxids { path, stat } => restore_zxids(prep, caller, path, stat),
         _ => Err(Error::BadPath.into()),
     }
-}
-
-/// Whether the cluster may have the rows and events of [`FULL_ZOOKEEPER`].
-fn is_full_zookeeper(prep: &Prep<'_>) -> state::Result<bool> {
-    let version = prep.version.get().map_or_else(|| cluster_version(prep.draft.base()), Ok)?;
-    prep.version.set(Some(version));
-    Ok(version >= FULL_ZOOKEEPER)
 }
 
 /// The export as this transaction found it or has set it.

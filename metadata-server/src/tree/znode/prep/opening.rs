@@ -1,7 +1,7 @@
 //! `cp -p`, `install` and `tar` make a file private, and give it its mode last. Watchers hear of it then.
 
 use super::log::{note_child, note_opened_below};
-use super::{Result, is_full_zookeeper, served_tree};
+use super::{Result, served_tree};
 use crate::state::{Dentry, View, key};
 use crate::tree::Prep;
 use crate::tree::znode::record::Access;
@@ -48,7 +48,7 @@ pub(super) fn change_mode(
 
 /// Notes what is open now, at and below `node`, and was not `before`.
 pub(super) fn note_opened(prep: &mut Prep<'_>, node: &Node, path: &str, before: Veil) -> Result<()> {
-    if !before.is_closed || !is_full_zookeeper(prep)? {
+    if !before.is_closed {
         return Ok(());
     }
     let after = veil(prep, node)?;

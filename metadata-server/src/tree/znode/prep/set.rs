@@ -4,7 +4,7 @@ use super::create::{add_data_file, next_sequence};
 use super::log::{note_data, note_if_exported};
 use super::opening::{self, note_opened};
 use super::sweep::schedule_sweep_of;
-use super::{Caller, Result, check_version, is_full_zookeeper, mode_for, put_znode, served_tree};
+use super::{Caller, Result, check_version, mode_for, put_znode, served_tree};
 use crate::state::{self, Inode, encode, key};
 use crate::tree::Prep;
 use crate::tree::znode::record::Access;
@@ -185,17 +185,13 @@ pub(super) fn restore_stat(
     changed(prep, &node)
 }
 
-fn check_import(prep: &Prep<'_>, caller: Caller<'_>) -> Result<()> {
-    match (acl::is_superuser(caller.ids), is_full_zookeeper(prep)?) {
-        (false, _) => Err(Error::NoAuth.into()),
-        (_, false) => Err(Error::OldCluster.into()),
-        _ => Ok(()),
-    }
+fn check_import(caller: Caller<'_>) -> Result<()> {
+    if acl::is_superuser(caller.ids) { Ok(()) } else { Err(Error::NoAuth.into()) }
 }
 
 /// Gives this transaction, which has changed nothing yet, a revision above `zxid`.
 pub(super) fn advance(prep: &mut Prep<'_>, caller: Caller<'_>, zxid: u64) -> Result<Outcome> {
-    check_import(prep, caller)?;
+    check_import(caller)?;
     if zxid > ZXID_MAX {
         return Err(Error::TooLarge.into());
     }
@@ -213,7 +209,7 @@ pub(super) fn restore_zxids(
     original: &Stat,
 ) -> Result<Outcome> {
     check_path(path)?;
-    check_import(prep, caller)?;
+    check_import(caller)?;
     let (mut node, _) = target(prep, caller, path, acl::ADMIN)?;
     let zxids = [original.czxid, original.mzxid, original.pzxid];
     if zxids.iter().any(|zxid| *zxid >= prep.revision) {

@@ -23,7 +23,6 @@ use editor::Editor;
 use passes::Visit;
 use protocol::meta::MetaError;
 use protocol::snapshot::restore::{Cursor, Job, Op, Outcome, Pass, Visited};
-use protocol::version::SAFE_BACKUPS;
 use protocol::{EntryName, Errno, InodeId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,9 +110,8 @@ impl<'r, 'a> Restorer<'r, 'a> {
         } else if scope.job.is_copy && scope.top().is_some() && self.unfinished_copy()?.is_none() {
             return Err(Errno::EEXIST.into());
         }
-        let (can_revert, metadata_room) =
-            (cluster_version(state)? >= SAFE_BACKUPS, growth_max.map(|most| most.max(0) as u64));
-        Ok(Outcome::Started { exists: scope.top().is_some(), can_revert, metadata_room })
+        let metadata_room = growth_max.map(|most| most.max(0) as u64);
+        Ok(Outcome::Started { exists: scope.top().is_some(), can_revert: true, metadata_room })
     }
 
     /// The top of this job's copy, while that is unfinished.

@@ -1,9 +1,7 @@
-//! A restore through the client library: under a leader of protocol 24, and for `--to` without an administrator's certificate.
+//! A restore through the client library, for `--to` without an administrator's certificate.
 //!
-//! A whole directory gets the steps from a new snapshot back to the old one, so only what differs is touched. Anything else is
-//! copied beside its place, and then takes it in one step.
+//! The tree is copied beside its place, and then takes it in one step.
 
-mod rules;
 mod target;
 
 use super::{Restore, as_path};
@@ -19,7 +17,6 @@ use fs_client::meta::MetaFailure;
 use protocol::snapshot::Snapshot;
 use protocol::text::escape;
 use protocol::{EntryName, Errno, InodeId};
-use rules::Rules;
 use target::Target;
 
 impl Restore {
@@ -30,28 +27,12 @@ impl Restore {
         (snapshot, inode): (&Snapshot, InodeId),
         place: &[u8],
     ) -> Result<()> {
-        let existing = match client.symlink_metadata(as_path(place)).await {
-            Err(error) if error.errno() == libc::ENOENT => None,
-            found => Some(found?),
-        };
-        if existing.is_some() && self.to.is_some() {
-            bail!("{} exists already", escape(place));
+        match client.symlink_metadata(as_path(place)).await {
+            Err(error) if error.errno() == libc::ENOENT => {}
+            Err(error) => return Err(error.into()),
+            Ok(_) => bail!("{} exists already", escape(place)),
         }
-        let (staging, mut safety) = (format!(".zabfs-restore-{}", now()), None);
-        if existing.is_some() {
-            let taken = catalog
-                .take(as_path(&snapshot.path), format!("before-restore-{}", now()).as_bytes(), false)
-                .await?;
-            println!("Snapshot {} keeps what is there now.", catalog.label(&taken));
-            safety = Some(taken);
-        }
-        let rules = Rules::below(catalog, place).await?;
-        if let Some(safety) = safety.filter(|safety| safety.directory == inode) {
-            let diff = Diff::gather(catalog.reader.clone(), inode, Some(safety.id), snapshot.id).await?;
-            let target = Target::new(client.open_dir(as_path(place)).await?, staging, rules.quota_inodes());
-            let applied = apply(&diff, target, TreePath::default()).await;
-            return applied.context("the directory may be partly restored; the same command finishes it");
-        }
+        let staging = format!(".zabfs-restore-{}", now());
         let (above, name) = path::split(place).context("it is the root directory")?;
         // Links are not followed: another user may have put one where a directory was.
         if let Err(MetaFailure::Errno(Errno::ENOENT)) = path::directory_at(&catalog.meta, above).await {
@@ -65,12 +46,10 @@ impl Restore {
         let diff = Diff::gather(catalog.reader.clone(), inode, None, snapshot.id).await?;
         parent.create_dir_with_mode(&staging, 0o700).await?;
         let (beside, copy) = (parent.open_dir(&staging).await?, TreePath(vec![EntryName::new("copy")?]));
-        let mode = if existing.is_some() { Rename::Exchange } else { Rename::NoReplace };
         let copied = async {
-            apply(&diff, Target::new(beside.clone(), staging.clone(), Default::default()), copy).await?;
+            apply(&diff, Target::new(beside.clone()), copy).await?;
             client.sync_all().await?;
-            beside.rename_with("copy", &parent, as_path(name), mode).await?;
-            rules.set_again(catalog).await
+            anyhow::Ok(beside.rename_with("copy", &parent, as_path(name), Rename::NoReplace).await?)
         };
         let copied = copied.await;
         copied.and(parent.remove_dir_all(&staging).await.map_err(Into::into))
