@@ -69,9 +69,7 @@ impl Rehearsal {
 
     /// Errors are left for the core to meet.
     fn run(&self, state: &dyn View) -> Option<()> {
-        let (ReadOp::Readdir { inode, mut cookie, limit } | ReadOp::SeeEntries { inode, mut cookie, limit }) =
-            self.op
-        else {
+        let ReadOp::Readdir { inode, mut cookie, limit } = self.op else {
             return read::read(state, SessionId::default(), &self.op, Space::default()).ok().map(drop);
         };
         for _ in 0..limit {

@@ -144,7 +144,7 @@ pub struct FileView {
     pub layout: Layout,
     /// The truncations to carry in data operations, oldest first, sizes rising.
     pub truncations: Vec<Truncation>,
-    /// The `data_revision` at which a [sealed](crate::meta::WriteOp::Seal) write last began or ended.
+    /// The `data_revision` at which a write in several parts last began or ended.
     pub sealed_at: u64,
     /// For the chunks: what data operations have to carry. Put in when the view is sent.
     pub ticket: Ticket,

@@ -93,15 +93,8 @@ pub enum Request {
     ZnodeEvents(Option<u64>),
     /// → [`Reply::Export`] or [`Reply::Queued`]
     Export(export::Step),
-    /// Deferred changes and write-behind leases, exactly once → [`Reply::Batched`] or [`Reply::Queued`]
-    Batch {
-        /// As in [`MetaRequest::Write`], and from the same series.
-        sequence: u64,
-        /// As there.
-        low_water: u64,
-        /// The batch.
-        batch: Batch,
-    },
+    #[doc(hidden)]
+    RetiredBatch(crate::retired::Retired),
     /// A linearizable read of the cluster settings → [`Reply::Settings`]
     Settings,
     /// Changes a cluster setting; for administrators. It may be repeated → [`MetaReply::Done`]
@@ -134,8 +127,7 @@ pub enum Request {
     /// The session is a mount's. It may be repeated →
     /// [`Reply::Announced`]
     Announce(crate::presence::Presence),
-    /// [`Self::Batch`] with extras → [`Reply::BatchedWithTerms`], or as there before the
-    /// cluster's upgrade is finished
+    /// Deferred changes and write-behind leases, exactly once → [`Reply::BatchedWithTerms`] or [`Reply::Queued`]
     ExtendedBatch {
         /// As there.
         sequence: u64,

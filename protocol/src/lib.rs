@@ -80,6 +80,7 @@ pub mod qualifier;
 pub mod quota;
 pub mod ranges;
 pub mod replication;
+pub mod retired;
 pub mod settings;
 pub mod snapshot;
 pub mod space;

@@ -43,7 +43,7 @@ pub use status::{
     ClusterStatus, DataServerStatus, FullRatios, MetadataServerStatus, RecoveryStatus, Refusals,
     ScrubSummary, SessionStatus,
 };
-pub use write::{NewNode, REACH_MAX, RenameMode, SetAttr, SetTime, WriteOp, XattrMode};
+pub use write::{NewNode, RenameMode, SetAttr, SetTime, WriteOp, XattrMode};
 
 /// Default session timeout in milliseconds.
 pub const SESSION_TIMEOUT_MS_DEFAULT: u32 = 10_000;

@@ -81,7 +81,6 @@ impl Ordered {
             && let Request::Meta(MetaRequest::Write { low_water: said, .. })
             | Request::ConditionalWrite { low_water: said, .. }
             | Request::ChangeLease { low_water: said, .. }
-            | Request::Batch { low_water: said, .. }
             | Request::ExtendedBatch { low_water: said, .. }
             | Request::BatchWithTail { low_water: said, .. }
             | Request::Coordinate { low_water: said, .. }
@@ -144,7 +143,6 @@ fn numbers(call: &Call) -> Option<(u64, u64)> {
         Request::Meta(MetaRequest::Write { sequence, low_water, .. })
         | Request::ConditionalWrite { sequence, low_water, .. }
         | Request::ChangeLease { sequence, low_water, .. }
-        | Request::Batch { sequence, low_water, .. }
         | Request::ExtendedBatch { sequence, low_water, .. }
         | Request::BatchWithTail { sequence, low_water, .. }
         | Request::Coordinate { sequence, low_water, .. }

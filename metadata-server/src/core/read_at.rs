@@ -38,10 +38,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Role::Leading { .. } | Role::Following { .. } | Role::Observing { .. }
         );
         if !takes_part
-            || matches!(
-                op,
-                ReadOp::Statfs | ReadOp::StatfsAt(_) | ReadOp::WaitState { .. } | ReadOp::Confirm { .. }
-            )
+            || matches!(op, ReadOp::StatfsAt(_) | ReadOp::WaitState { .. } | ReadOp::Confirm { .. })
         {
             return Err(self.not_leader());
         }

@@ -27,7 +27,7 @@ pub mod files;
 pub(crate) mod guard;
 pub(crate) mod half;
 mod interface;
-pub(crate) mod leases;
+pub mod leases;
 mod locks;
 pub(crate) mod object;
 pub(crate) mod pipeline;

@@ -176,9 +176,15 @@ fn a_change_waits_for_a_read_lease() {
 fn even_an_error_waits_for_deferred_changes() {
     let (mut leader, [mut takes, mut returns]) = (Leader::new(), [(); 2].map(|()| Batch::default()));
     (takes.wanted, takes.reserve, returns.returns) = (vec![(ROOT, 0)], true, vec![(ROOT, Parts::NONE)]);
-    leader.call(HOLDER, Request::Batch { sequence: 1, low_water: 0, batch: takes });
+    leader.call(
+        HOLDER,
+        Request::ExtendedBatch { sequence: 1, low_water: 0, batch: takes, extras: Default::default() },
+    );
     let Ok(Reply::Queued(queued)) = leader.lengthen(WRITER, 1, None, 0) else { panic!("it is not queued") };
-    leader.call(HOLDER, Request::Batch { sequence: 2, low_water: 0, batch: returns });
+    leader.call(
+        HOLDER,
+        Request::ExtendedBatch { sequence: 2, low_water: 0, batch: returns, extras: Default::default() },
+    );
     assert_eq!(leader.notices, [Notice::ReturnWriteBehind(Some(ROOT)), Notice::Retry(queued.ticket)]);
     assert_eq!(leader.lengthen(WRITER, 1, Some(queued.ticket), 0), Err(MetaError::Errno(Errno::EINVAL)));
 }

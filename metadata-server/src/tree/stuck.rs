@@ -36,7 +36,7 @@ impl StuckSweeps {
     pub(crate) fn check(&self, cx: &mut Context<'_>, op: &WriteOp) -> Result<(), MetaError> {
         let (id, size) = match op {
             WriteOp::Setattr { inode, change: SetAttr { size: Some(size), .. } } => (*inode, Some(*size)),
-            WriteOp::Hold(inode) | WriteOp::Seal(inode) => (*inode, None),
+            WriteOp::Hold(inode) => (*inode, None),
             _ => return Ok(()),
         };
         let Some(&errno) = self.0.get(&id) else { return Ok(()) };

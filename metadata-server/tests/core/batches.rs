@@ -14,14 +14,18 @@ impl Rig {
     pub(super) fn try_batch(&mut self, owner: Owner, batch: Batch) -> Response {
         self.sequence += 1;
         let (sequence, low_water) = (self.sequence, self.sequence);
-        self.call(owner, Request::Batch { sequence, low_water, batch }, None)
+        self.call(
+            owner,
+            Request::ExtendedBatch { sequence, low_water, batch, extras: Default::default() },
+            None,
+        )
     }
 
     pub(super) fn batch(&mut self, owner: Owner, fill: impl FnOnce(&mut Batch)) -> Batched {
         let mut batch = Batch::default();
         fill(&mut batch);
         match self.try_batch(owner, batch) {
-            Ok(Reply::Batched(batched)) => batched,
+            Ok(Reply::BatchedWithTerms(batched, _)) => batched,
             other => panic!("a batch was answered by {other:?}"),
         }
     }

@@ -220,11 +220,6 @@ fn permissions_are_replaced_only_by_one_who_knows_them() {
         assert_eq!(rig.coordinate(owner, replace(old, first)), Err(Errno::EAGAIN.into()));
     }
     rig.apply(owner, [replace(second, None)]);
-    let call = |op| protocol::call::Call::from(Request::Coordinate { sequence: 1, low_water: 1, op });
-    assert_eq!(
-        call(replace(None, first)).reduced_to(23),
-        Some(call(Op::SetPermissions(subject.clone(), first)))
-    );
 }
 
 #[test]
@@ -243,9 +238,29 @@ fn limits_refuse_with_their_errors() {
     assert_eq!(count_until(Errno::ENOSPC, &|_| Op::Enqueue(name("q"), record.slice(1..))), 1022);
     assert_eq!(count_until(Errno::ENOLCK, &|count| claim(count, Target::Record(name("empty")))), 4096);
     assert_eq!(count_until(Errno::ENOSPC, &|count| Op::Watch(format!("/{count}").into())), 4096);
-    let own = |count| Op::SetPermissions((Kind::Lock, Some(numbered(count))), Some(PERMISSIONS));
+    let own = |count| Op::ReplacePermissions {
+        subject: (Kind::Lock, Some(numbered(count))),
+        old: None,
+        new: Some(PERMISSIONS),
+    };
     assert_eq!(count_until(Errno::ENOSPC, &own), 2048);
-    rig.apply(owner, [own(0), Op::SetPermissions((Kind::Lock, Some(numbered(1))), None), own(2048)]);
+    let same = Op::ReplacePermissions {
+        subject: (Kind::Lock, Some(numbered(0))),
+        old: Some(PERMISSIONS),
+        new: Some(PERMISSIONS),
+    };
+    rig.apply(
+        owner,
+        [
+            same,
+            Op::ReplacePermissions {
+                subject: (Kind::Lock, Some(numbered(1))),
+                old: Some(PERMISSIONS),
+                new: None,
+            },
+            own(2048),
+        ],
+    );
 }
 
 #[test]

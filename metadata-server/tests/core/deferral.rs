@@ -2,6 +2,8 @@
 //! meanwhile.
 
 use super::*;
+use protocol::call::{Reply, Request};
+use protocol::lease::{Appended, LeaseChange, RESERVATION_BYTES, WriteGrant, WriteMode};
 use protocol::meta::{SetAttr, SetTime};
 use protocol::{Attr, Timestamp};
 
@@ -21,7 +23,6 @@ impl Scene {
             Ok(MetaReply::Entry(attr)) => attr.inode,
             other => panic!("a creation was answered by {other:?}"),
         };
-        assert_eq!(rig.write(owner, 1, WriteOp::Defer(inode)), Err(MetaError::Respill), "it is in its znode");
         let Ok(MetaReply::Held { view, .. }) = rig.write(owner, 1, WriteOp::Hold(inode)) else {
             panic!("a view")
         };
@@ -29,8 +30,18 @@ impl Scene {
         let commit =
             WriteOp::CommitWrite { inode, truncate_seq, end: 99, allocated: 0, kill_privileges: false };
         rig.write(owner, 1, commit).expect("it has the hold");
-        rig.write(owner, 1, WriteOp::Defer(inode)).expect("it has the hold");
-        Scene { rig, owner, other, inode }
+        let mut scene = Scene { rig, owner, other, inode };
+        scene.settle(false, false);
+        scene
+    }
+
+    fn change_lease(&mut self, change: LeaseChange) -> Result<WriteGrant, MetaError> {
+        self.rig.sequence += 1;
+        let request = Request::ChangeLease { sequence: self.rig.sequence, low_water: 1, change };
+        match self.rig.call(self.owner, request, None)? {
+            Reply::Leased(grant, _) => Ok(grant),
+            other => panic!("a change of the lease was answered by {other:?}"),
+        }
     }
 
     fn getattr(&mut self, asker: Owner) -> Result<Attr, MetaError> {
@@ -41,15 +52,16 @@ impl Scene {
         }
     }
 
-    fn settle(&mut self, changed: bool, done: bool) {
-        let op = WriteOp::Settle { inode: self.inode, changed, done };
-        self.rig.write(self.owner, 1, op).expect("it is never refused");
+    fn settle(&mut self, written: bool, done: bool) {
+        let mode = if done { WriteMode::Extending } else { WriteMode::Exclusive };
+        self.change_lease(LeaseChange { written, ..LeaseChange::new(self.inode, mode) })
+            .expect("it is never refused");
     }
 
     /// How often the owner was asked since the last time.
     fn questions(&mut self) -> usize {
-        let wanted = (self.owner.connection, Push::Settle(self.inode));
-        std::mem::take(&mut self.rig.pushed).iter().filter(|pushed| **pushed == wanted).count()
+        let wanted = (self.owner.connection, Notice::Meta(Push::Settle(self.inode)));
+        std::mem::take(&mut self.rig.notices).iter().filter(|told| **told == wanted).count()
     }
 }
 
@@ -74,10 +86,9 @@ fn what_was_not_changed_keeps_its_times() {
     let owner = scene.owner;
     let before = scene.getattr(owner);
     scene.settle(false, true);
-    scene.settle(true, false);
+    scene.settle(true, true);
     assert_eq!(scene.getattr(owner), before, "the right was given back before");
-    let release = WriteOp::ReleaseHold { inode: scene.inode, dirty: false };
-    scene.rig.write(owner, 1, release).expect("it has the hold");
+    scene.change_lease(LeaseChange::new(scene.inode, WriteMode::None)).expect("it has the lease");
     assert_eq!(scene.getattr(owner), before);
 }
 
@@ -86,6 +97,7 @@ fn a_new_leader_knows_who_defers() {
     let mut scene = Scene::new();
     scene.rig.lead();
     scene.owner = scene.rig.attach(scene.owner, 1, &[]);
+    scene.rig.call(scene.owner, Request::Reassert(Vec::new()), None).expect("it has no read lease");
     scene.other = scene.rig.attach(scene.other, 2, &[]);
     let other = scene.other;
     assert_eq!(scene.getattr(other), Err(MetaError::Busy));
@@ -135,19 +147,9 @@ fn nobody_sets_times_over_deferred_ones() {
     assert_eq!(scene.questions(), 1);
     scene.settle(true, true);
     scene.rig.write(scene.other, 1, op).expect("nothing is deferred any more");
-    scene.settle(true, false);
+    scene.settle(true, true);
     let other = scene.other;
     assert_eq!(scene.getattr(other).expect("nothing is deferred").mtime, time);
-}
-
-/// Who overwrites needs no hold, so it takes it from nobody.
-#[test]
-fn the_right_is_not_taken_from_another_holder() {
-    let mut scene = Scene::new();
-    assert_eq!(scene.rig.write(scene.other, 1, WriteOp::Defer(scene.inode)), Err(MetaError::Busy));
-    assert_eq!(scene.rig.pushed, []);
-    assert_eq!(scene.rig.write(scene.other, 1, WriteOp::Hold(scene.inode)), Err(MetaError::Busy));
-    assert_eq!(scene.rig.pushed, [(scene.owner.connection, Push::RecallHold(scene.inode))]);
 }
 
 /// That is the exclusive lease, under which a write may have several parts.
@@ -162,48 +164,14 @@ fn a_file_whose_times_are_deferred_is_opened_by_all_and_read_by_the_holder_only(
     assert_eq!(scene.questions(), 1);
 }
 
-/// A write into several objects is seen when all of it is there.
-#[test]
-fn a_sealed_file_is_read_by_its_writer_alone_until_the_commit() {
-    let mut scene = Scene::new();
-    let (owner, other, inode) = (scene.owner, scene.other, scene.inode);
-    let confirm = |scene: &mut Scene, asker: Owner, known| {
-        let request = MetaRequest::Read(ReadOp::Confirm { inode, known });
-        match scene.rig.answer(asker.connection, request)? {
-            MetaReply::Confirmed { view, .. } => Ok(view.map(|view| (view.data_revision, view.sealed_at))),
-            other => panic!("a question for the view was answered by {other:?}"),
-        }
-    };
-    scene.settle(false, true);
-    let Ok(Some((before, _))) = confirm(&mut scene, other, 0) else { panic!("it is not sealed") };
-    let Ok(MetaReply::Held { view, .. }) = scene.rig.write(owner, 1, WriteOp::Seal(inode)) else {
-        panic!("a view")
-    };
-    assert_eq!(confirm(&mut scene, other, before), Err(MetaError::Busy));
-    assert_eq!(confirm(&mut scene, owner, view.data_revision), Ok(None));
-    let truncate_seq = view.truncate_seq();
-    let commit = WriteOp::CommitWrite { inode, truncate_seq, end: 50, allocated: 0, kill_privileges: false };
-    scene.rig.write(other, 1, commit.clone()).expect("overwriting needs no hold");
-    assert_eq!(confirm(&mut scene, other, before), Err(MetaError::Busy), "that was another session's write");
-    scene.rig.write(owner, 1, commit).expect("it has the hold");
-    let Ok(Some((after, sealed_at))) = confirm(&mut scene, other, before) else { panic!("another view") };
-    assert!(after > view.data_revision && sealed_at == after, "who read meanwhile finds out");
-    scene.rig.write(owner, 1, WriteOp::Seal(inode)).expect("again");
-    scene.rig.write(owner, 1, WriteOp::ReleaseHold { inode, dirty: true }).expect("it gives up");
-    assert!(confirm(&mut scene, other, after).is_ok_and(|view| view.is_some()));
-}
-
 impl Scene {
-    /// The owner appended up to `end`, and goes on if there is a `reach`.
-    fn lend(&mut self, end: u64, reach: u64) -> MetaResponse {
-        let inode = self.inode;
-        let truncate_seq = match self.rig.answer(self.owner.connection, view(inode)) {
-            Ok(MetaReply::View(view)) => view.truncate_seq(),
-            other => panic!("its owner asked for a view: {other:?}"),
-        };
-        let op =
-            WriteOp::CommitAppends { inode, truncate_seq, end, allocated: 0, reach, kill_privileges: false };
-        self.rig.write(self.owner, 1, op)
+    /// The owner appended up to `end`, and `goes_on` with a new reservation.
+    fn lend(&mut self, end: u64, goes_on: bool) -> WriteGrant {
+        let reserving = LeaseChange { reserve: true, ..LeaseChange::new(self.inode, WriteMode::Exclusive) };
+        let view = self.change_lease(reserving).expect("it is alone").view.expect("the file exists");
+        let appended = Some(Appended { truncate_seq: view.truncate_seq(), end, allocated: 0 });
+        let next = if goes_on { reserving } else { LeaseChange::new(self.inode, WriteMode::Extending) };
+        self.change_lease(LeaseChange { appended, ..next }).expect("it has the lease")
     }
 }
 
@@ -215,14 +183,14 @@ fn view(inode: InodeId) -> MetaRequest {
 fn nobody_reads_up_to_an_end_that_only_the_writer_knows() {
     let mut scene = Scene::new();
     let (other, inode) = (scene.other, scene.inode);
-    assert!(scene.lend(100, 10_000).is_ok());
+    scene.lend(100, true);
     let confirm = MetaRequest::Read(ReadOp::Confirm { inode, known: 0 });
     for question in [view(inode), confirm.clone()] {
         assert_eq!(scene.rig.answer(other.connection, question), Err(MetaError::Busy));
     }
     assert_eq!(scene.rig.write(other, 1, WriteOp::Hold(inode)), Err(MetaError::Busy));
     assert_eq!(scene.questions(), 2);
-    assert!(scene.lend(5_000, 0).is_ok());
+    scene.lend(5_000, false);
     match scene.rig.answer(other.connection, confirm) {
         Ok(MetaReply::Confirmed { view: Some(view), .. }) => assert_eq!(view.attr.size, 5_000),
         other => panic!("the writer committed: {other:?}"),
@@ -232,12 +200,9 @@ fn nobody_reads_up_to_an_end_that_only_the_writer_knows() {
 #[test]
 fn only_the_holder_appends_without_commits_and_only_so_far() {
     let mut scene = Scene::new();
-    let far = 100 + protocol::meta::REACH_MAX;
-    assert_eq!(scene.lend(100, far + 1), Err(MetaError::Errno(Errno::EINVAL)));
-    assert!(scene.lend(100, far).is_ok());
-    let release = WriteOp::ReleaseHold { inode: scene.inode, dirty: false };
-    scene.rig.write(scene.owner, 1, release).expect("it has the hold");
-    assert_eq!(scene.lend(50, far), Err(MetaError::Respill), "it has no hold");
+    let reach = scene.lend(100, true).reach;
+    assert_eq!(reach, 100 + RESERVATION_BYTES);
+    assert_eq!(scene.lend(reach + 1, false).reach, 0);
     let other = scene.other;
     assert_eq!(scene.getattr(other).expect("nothing is deferred").size, 100);
 }
@@ -247,7 +212,7 @@ fn only_the_holder_appends_without_commits_and_only_so_far() {
 fn the_end_of_a_dead_writers_file_is_not_guessed() {
     let mut scene = Scene::new();
     let other = scene.other;
-    assert!(scene.lend(100, 10_000).is_ok());
+    scene.lend(100, true);
     scene.rig.pass(3 * u64::from(TIMEOUT_MS), &[other]);
     assert_eq!(scene.rig.rows(key::HOLD), 0);
     assert_eq!(scene.rig.rows(key::MEASURE), 1);

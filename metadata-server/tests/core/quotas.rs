@@ -95,16 +95,6 @@ fn every_way_of_adding_bytes_stops_at_the_limit() {
         }),
         EDQUOT
     );
-    let reserve = WriteOp::CommitAppends {
-        inode,
-        truncate_seq,
-        end: 100,
-        allocated: 0,
-        reach: 200,
-        kill_privileges: false,
-    };
-    assert_eq!(volume.run(reserve), EDQUOT);
-
     let write = Step::Write(
         b"/q/new".to_vec(),
         Bytes::from_static(b"x"),

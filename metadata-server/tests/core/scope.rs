@@ -80,12 +80,23 @@ impl Rig {
         let mut batch = Batch::default();
         fill(&mut batch);
         self.sequence += 1;
-        self.call(owner, Request::Batch { sequence: self.sequence, low_water: 0, batch }, None)
+        self.call(
+            owner,
+            Request::ExtendedBatch {
+                sequence: self.sequence,
+                low_water: 0,
+                batch,
+                extras: Default::default(),
+            },
+            None,
+        )
     }
 
     fn granted(&mut self, owner: Owner, wanted: &[InodeId]) -> Vec<InodeId> {
         match self.send_batch(owner, |batch| batch.wanted = wanted.iter().map(|id| (*id, 8)).collect()) {
-            Ok(Reply::Batched(batched)) => batched.grants.iter().map(|grant| grant.attr.inode).collect(),
+            Ok(Reply::BatchedWithTerms(batched, _)) => {
+                batched.grants.iter().map(|grant| grant.attr.inode).collect()
+            }
             other => panic!("a batch was answered by {other:?}"),
         }
     }
@@ -261,7 +272,14 @@ fn a_squashed_client_cannot_use_a_queue_that_only_root_may() {
     };
     let guest = Owner { connection, session };
     rig.call(guest, Request::Reassert(Vec::new()), None).expect("it is attached");
-    rig.apply(admin, [Op::SetPermissions((Kind::Queue, Some(name("roots"))), Some(PERMISSIONS))]);
+    rig.apply(
+        admin,
+        [Op::ReplacePermissions {
+            subject: (Kind::Queue, Some(name("roots"))),
+            old: None,
+            new: Some(PERMISSIONS),
+        }],
+    );
     let enqueue = |queue| Op::Enqueue(name(queue), "job".into());
     assert_eq!(rig.coordinate(guest, enqueue("roots")), Err(Errno::EACCES.into()));
     rig.apply(guest, [enqueue("anyones")]);

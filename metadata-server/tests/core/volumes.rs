@@ -65,7 +65,7 @@ fn a_client_reaches_only_the_names_of_its_subtree() {
             Op::Publish(name.clone(), request.owner, "me".into()),
             Op::Enqueue(name.clone(), "job".into()),
             claim(1, Target::Record(name.clone())),
-            Op::SetPermissions(names.parent(Kind::Lock), Some(PRIVATE)),
+            Op::ReplacePermissions { subject: names.parent(Kind::Lock), old: None, new: Some(PRIVATE) },
             Op::Watch(names.watched_path()),
         ];
         for op in ops {
@@ -86,7 +86,10 @@ fn a_client_reaches_only_the_names_of_its_subtree() {
         }
         assert_eq!(is_refused(&rig.change(guest, WriteOp::BreakLock { name }, None)), is_outside);
     }
-    assert!(is_refused(&rig.coordinate(guest, Op::SetPermissions((Kind::Lock, None), Some(PRIVATE)))));
+    assert!(is_refused(&rig.coordinate(
+        guest,
+        Op::ReplacePermissions { subject: (Kind::Lock, None), old: None, new: Some(PRIVATE) }
+    )));
     assert!(is_refused(&rig.coordinate(guest, Op::Watch(b"/.zabfs/private".to_vec()))));
     assert!(is_refused(&read(&mut rig, guest, Read::Permissions)));
 }
@@ -110,7 +113,11 @@ fn private_queues_stay_apart_and_go_with_their_directory() {
             }
         }
         assert!(models[0].len() > 256, "seed {seed}: the deletion takes several steps");
-        let set = |directory| Op::SetPermissions((Kind::Service, Some(private(directory))), Some(PRIVATE));
+        let set = |directory| Op::ReplacePermissions {
+            subject: (Kind::Service, Some(private(directory))),
+            old: None,
+            new: Some(PRIVATE),
+        };
         rig.apply(guest, directories.map(set));
         let listed = read(&mut rig, guest, Read::PrivateNames(directories[1], Kind::Queue));
         assert_eq!(listed, Ok(Reading::Names(vec![private(directories[1])])));

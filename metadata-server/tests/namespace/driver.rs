@@ -9,6 +9,7 @@ use metadata_server::state::key;
 use metadata_server::state::layers::View;
 use metadata_server::state::prep::Prep;
 use metadata_server::state::record::Purge;
+use protocol::lease::{Appended, LeaseChange, RESERVATION_BYTES, WriteMode};
 use protocol::meta::{MetaError, MetaReply, NewNode, RenameMode, SetAttr, SetTime, WriteOp, XattrMode};
 use protocol::{EntryName, FileKind, FileView, InodeId, Layout, SessionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -175,7 +176,7 @@ impl Player {
             29 => {
                 let inode = self.file(a);
                 self.clean(session, inode);
-                drop(self.write(session, WriteOp::ReleaseHold { inode, dirty: b > 200 }));
+                self.release(session, inode, b > 200);
             }
             30 => {
                 let inode = self.any(a);
@@ -204,26 +205,27 @@ impl Player {
                 _ => self.world.follower.checkpoint(),
             },
             39 => {
-                let op = WriteOp::Defer(self.file(a));
-                drop(self.write(session, op));
-            }
-            40 => {
                 let inode = self.file(a);
-                self.take_end_back(session, inode);
-                let op = WriteOp::Settle { inode, changed: b % 2 == 0, done: c % 2 == 0 };
-                drop(self.write(session, op));
+                self.clean(session, inode);
+                drop(self.write(session, WriteOp::Hold(inode)));
+                self.commit_deferred(session, LeaseChange::new(inode, WriteMode::Exclusive));
             }
-            41 => {
-                let inode = self.file(a);
-                self.take_end_back(session, inode);
-                drop(self.write(session, WriteOp::Seal(inode)));
+            40..=41 => {
+                let mode = if c % 2 == 0 { WriteMode::Extending } else { WriteMode::Exclusive };
+                self.commit_deferred(
+                    session,
+                    LeaseChange { written: b % 2 == 0, ..LeaseChange::new(self.file(a), mode) },
+                );
             }
             42 => {
                 let inode = self.file(a);
                 if self.dirty.contains(&(session, inode)) {
                     self.clean(session, inode);
                 }
-                self.lend(session, inode, pick(&LENGTHS, b));
+                self.commit_deferred(
+                    session,
+                    LeaseChange { reserve: true, ..LeaseChange::new(inode, WriteMode::Exclusive) },
+                );
             }
             43 => self.append(session, step.with),
             44 => self.measure(),
@@ -302,9 +304,7 @@ impl Player {
     fn clean(&mut self, session: SessionId, inode: InodeId) {
         self.take_end_back(session, inode);
         if self.dirty.remove(&(session, inode)) {
-            drop(self.write(session, WriteOp::ReleaseHold { inode, dirty: true }));
-            // It would repeat a request that is lost with the leader.
-            self.world.settle();
+            self.release(session, inode, true);
         }
     }
 
@@ -312,37 +312,53 @@ impl Player {
         if self.world.model.deferred.get(&inode) == Some(&session)
             && self.world.model.lent.contains_key(&inode)
         {
-            self.lend(session, inode, 0);
+            self.commit_deferred(session, LeaseChange::new(inode, WriteMode::Extending));
         }
     }
 
-    /// A holder commits what it appended, and may go on without commits for so many bytes.
-    fn lend(&mut self, session: SessionId, inode: InodeId, more: u64) {
+    /// A holder gives its lease back. It would repeat a request that is lost with the leader.
+    fn release(&mut self, session: SessionId, inode: InodeId, discard: bool) {
         self.world.settle();
+        if self.world.model.holds.get(&inode) != Some(&session) {
+            return;
+        }
+        let follow = |model: &mut Model, with: &Context| {
+            model.deferred.remove(&inode);
+            model.drop_hold(inode, discard, with);
+        };
+        let change = LeaseChange { discard, ..LeaseChange::new(inode, WriteMode::None) };
+        assert_eq!(self.world.change_lease(session, &change, follow), Ok(()));
+        self.world.settle();
+    }
+
+    /// A holder commits what it has appended or overwritten, and goes on with the lease that `change` asks for.
+    fn commit_deferred(&mut self, session: SessionId, mut change: LeaseChange) {
+        self.world.settle();
+        let inode = change.inode;
         let is_chunked = self.world.model.nodes.get(&inode).is_some_and(|node| node.chunked);
         if self.world.model.holds.get(&inode) != Some(&session) || !is_chunked {
             return;
         }
-        let view = self.world.view(inode);
-        let (bytes, end) = self.appended.remove(&inode).unwrap_or((Runs::default(), view.attr.size));
-        let reach = if more > 0 { end + more } else { 0 };
-        let truncate_seq = view.truncate_seq();
-        let op =
-            WriteOp::CommitAppends { inode, truncate_seq, end, allocated: 0, reach, kill_privileges: false };
+        let (truncate_seq, appended) = (self.world.view(inode).truncate_seq(), self.appended.remove(&inode));
+        change.appended =
+            appended.as_ref().map(|(_, end)| Appended { truncate_seq, end: *end, allocated: 0 });
         let follow = |model: &mut Model, with: &Context| {
-            model.written(inode, end, false, with);
-            model.nodes.get_mut(&inode).expect("it is held").content.overlay(&bytes);
-            model.sealed.remove(&inode);
-            model.deferred.remove(&inode);
-            let lent = model.lent.remove(&inode).filter(|lent| *lent > model.nodes[&inode].size);
-            if reach > 0 {
-                model.deferred.insert(inode, session);
-                model.lent.insert(inode, reach.max(lent.unwrap_or(0)));
+            let was_exclusive = model.deferred.remove(&inode).is_some();
+            if let Some((bytes, end)) = &appended {
+                model.written(inode, *end, false, with);
+                model.nodes.get_mut(&inode).expect("it is held").content.overlay(bytes);
+            } else if was_exclusive && change.written {
+                model.touch(inode, with);
             }
-            Ok(Said::Done)
+            model.lent.remove(&inode);
+            if change.mode == WriteMode::Exclusive {
+                model.deferred.insert(inode, session);
+            }
+            if change.reserve {
+                model.lent.insert(inode, model.nodes[&inode].size + RESERVATION_BYTES);
+            }
         };
-        let (result, _) = self.world.propose(None, None, |prep| prep.execute(session, &op), follow);
-        assert!(matches!(result, Ok(MetaReply::Written { .. })), "{result:?}");
+        assert_eq!(self.world.change_lease(session, &change, follow), Ok(()));
         self.world.settle();
     }
 
@@ -453,9 +469,6 @@ impl Player {
         let follow = |model: &mut Model, with: &Context| {
             if !is_current {
                 return Err(MetaError::Respill);
-            }
-            if model.sealed.get(&inode) == Some(&session) {
-                model.sealed.remove(&inode);
             }
             model.written(inode, end, kill, with);
             Ok(Said::Written(inode, end))

@@ -298,8 +298,6 @@ pub(crate) fn compare(view: &dyn View, model: &Model) {
     let measured = tables.of(key::MEASURE).map(|(k, _)| InodeId(number(k, 1)));
     let measured = measured.filter(|id| tables.inodes.contains_key(id));
     assert_eq!(measured.collect::<BTreeSet<_>>(), model.measured);
-    let sealed = tables.inodes.iter().filter_map(|(id, inode)| Some((*id, inode.sealed_by?)));
-    assert_eq!(sealed.collect::<BTreeMap<_, _>>(), model.sealed);
 }
 
 fn compare_inode(tables: &Tables, model: &Model, id: InodeId, node: &Node) {

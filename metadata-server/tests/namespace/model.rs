@@ -56,8 +56,6 @@ pub(crate) struct Model {
     pub(crate) lent: BTreeMap<InodeId, u64>,
     /// Files whose end only objects know, as who appended to them is gone.
     pub(crate) measured: BTreeSet<InodeId>,
-    /// Who writes what is to be seen as a whole.
-    pub(crate) sealed: BTreeMap<InodeId, SessionId>,
     pub(crate) next_inode: u64,
     pub(crate) next_session: u64,
 }
@@ -189,41 +187,6 @@ impl Model {
                 self.write_inline(session, *inode, *offset, data, *kill_privileges, with)
             }
             WriteOp::Hold(inode) => self.hold(session, *inode, with),
-            WriteOp::ReleaseHold { inode, dirty } => {
-                if self.holds.get(inode) == Some(&session) {
-                    self.drop_hold(*inode, *dirty, with);
-                }
-                Ok(Said::Done)
-            }
-            WriteOp::Defer(inode) => {
-                self.file(*inode)?;
-                self.check_hold(session, *inode)?;
-                if !self.file(*inode)?.chunked {
-                    return Err(MetaError::Respill);
-                }
-                let said = self.hold(session, *inode, with)?;
-                self.deferred.insert(*inode, session);
-                Ok(said)
-            }
-            WriteOp::Seal(inode) => {
-                let said = self.hold(session, *inode, with)?;
-                if self.file(*inode)?.chunked {
-                    self.sealed.insert(*inode, session);
-                }
-                Ok(said)
-            }
-            WriteOp::Settle { inode, changed, done } => {
-                if self.deferred.get(inode) == Some(&session) {
-                    if *changed {
-                        self.touch(*inode, with);
-                    }
-                    if *done {
-                        self.deferred.remove(inode);
-                        self.lent.remove(inode);
-                    }
-                }
-                Ok(Said::Done)
-            }
             other => panic!("the model does not know {other:?}"),
         }
     }
@@ -350,7 +313,6 @@ impl Model {
             self.deferred.remove(&id);
             self.lent.remove(&id);
             self.measured.remove(&id);
-            self.sealed.remove(&id);
         }
     }
 
@@ -508,7 +470,6 @@ impl Model {
         for (at, byte) in data.iter().enumerate() {
             node.content.write(offset + at as u64, offset + at as u64 + 1, *byte);
         }
-        self.sealed.remove(&id);
         self.written(id, end, kill_privileges, with);
         Ok(Said::Written(id, offset))
     }
@@ -537,7 +498,7 @@ impl Model {
         Ok(Said::View(id))
     }
 
-    fn touch(&mut self, id: InodeId, with: &Context) {
+    pub(crate) fn touch(&mut self, id: InodeId, with: &Context) {
         let node = self.nodes.get_mut(&id).expect("the caller has it");
         (node.mtime, node.ctime) = (with.time, with.time);
     }
@@ -559,9 +520,8 @@ impl Model {
         Ok(Said::Done)
     }
 
-    fn drop_hold(&mut self, id: InodeId, dirty: bool, with: &Context) {
+    pub(crate) fn drop_hold(&mut self, id: InodeId, dirty: bool, with: &Context) {
         self.holds.remove(&id);
-        self.sealed.remove(&id);
         if dirty && self.has_open_end(id) {
             self.measured.insert(id);
             return;

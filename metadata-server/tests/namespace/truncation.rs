@@ -8,6 +8,7 @@ use metadata_server::state::layers::View;
 use metadata_server::state::prep::{Prep, load};
 use metadata_server::state::record::Purge;
 use protocol::attr::TRUNCATIONS_MAX;
+use protocol::lease::{LeaseChange, RESERVATION_BYTES, WriteMode};
 use protocol::meta::{MetaError, MetaReply, NewNode, SetAttr, WriteOp};
 use protocol::{EntryName, FileKind, InodeId, SessionId};
 
@@ -46,6 +47,12 @@ impl File {
         self.world.settle();
         check(&self.world.leader.machine.committed());
         answer
+    }
+
+    fn change_lease(&mut self, change: LeaseChange) {
+        self.world.change_lease(self.session, &change, |_, _| ()).expect("nobody else uses the file");
+        self.world.settle();
+        check(&self.world.leader.machine.committed());
     }
 
     fn hold(&mut self) -> Result<MetaReply, MetaError> {
@@ -96,11 +103,12 @@ fn a_truncation_too_many_waits_for_the_sweep() {
 fn a_holder_that_dies_adds_at_most_one_more() {
     let mut file = File::new();
     file.cut_to((1..TRUNCATIONS_MAX as u64).map(|n| n * 1000));
-    let dirty = WriteOp::ReleaseHold { inode: file.id, dirty: true };
-    file.execute(dirty.clone()).expect("it is held");
+    let dirty = LeaseChange { discard: true, ..LeaseChange::new(file.id, WriteMode::None) };
+    file.change_lease(dirty);
     assert_eq!(file.remembered().len(), TRUNCATIONS_MAX + 1);
     assert_eq!(file.hold(), Err(MetaError::Busy), "nobody extends it before the sweep");
-    assert_eq!(file.execute(dirty), Ok(MetaReply::Done), "giving back is idempotent");
+    // Giving back is idempotent.
+    file.change_lease(dirty);
     assert_eq!(file.remembered().len(), TRUNCATIONS_MAX + 1);
     file.sweep();
     assert!(file.hold().is_ok());
@@ -112,17 +120,8 @@ fn a_holder_that_dies_adds_at_most_one_more() {
 #[test]
 fn a_restore_leaves_what_may_have_been_appended_without_a_commit() {
     let mut file = File::new();
-    let (inode, reach) = (file.id, LARGE + 1000);
-    let truncate_seq = file.world.record(inode).expect("it exists").truncate_seq();
-    let lend = WriteOp::CommitAppends {
-        inode,
-        truncate_seq,
-        end: LARGE,
-        allocated: 0,
-        reach,
-        kill_privileges: false,
-    };
-    file.execute(lend).expect("it is held");
+    let (inode, reach) = (file.id, LARGE + RESERVATION_BYTES);
+    file.change_lease(LeaseChange { reserve: true, ..LeaseChange::new(inode, WriteMode::Exclusive) });
     let cut = |prep: &mut Prep<'_>| prep.cut_at_size(inode);
     file.world.propose(None, None, cut, |_, _| Ok(Said::Done)).0.expect("it never refuses");
     file.world.settle();

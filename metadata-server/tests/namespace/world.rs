@@ -9,7 +9,9 @@ use metadata_server::state::open::OpenTable;
 use metadata_server::state::prep::{NewSession, Prep, PrepError, load};
 use metadata_server::state::record::{Inode, SessionKind};
 use metadata_server::tree::files::read::{ReadError, read};
+use metadata_server::tree::leases::{Allowed, change_lease};
 use metadata_server::tree::sessions;
+use protocol::lease::LeaseChange;
 use protocol::meta::{ClientInfo, MetaError, MetaReply, Push, ReadOp, Space, WriteOp};
 use protocol::{FileView, InodeId, SessionId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -233,6 +235,21 @@ impl World {
         result
     }
 
+    /// A change of a write lease, proposed and not committed. The model knows holds, and no writers' rows.
+    pub(crate) fn change_lease(
+        &mut self,
+        session: SessionId,
+        change: &LeaseChange,
+        follow: impl FnOnce(&mut Model, &Context),
+    ) -> Result<(), MetaError> {
+        let allowed = Allowed { upgrade: false, write: false, reserve: true };
+        let follow = |model: &mut Model, with: &Context| {
+            follow(model, with);
+            Ok(Said::Done)
+        };
+        self.propose(None, None, |prep| change_lease(prep, session, change, allowed), follow).0
+    }
+
     /// A change that the model knows nothing of (locks), proposed and not committed.
     pub(crate) fn unmodelled(&mut self, session: SessionId, op: WriteOp) -> Answer {
         let decide = |prep: &mut Prep<'_>| prep.execute(session, &op);
@@ -414,10 +431,7 @@ impl World {
 /// The inode whose truncations the outcome depends on.
 fn subject(op: &WriteOp) -> Option<InodeId> {
     match op {
-        WriteOp::Setattr { inode, .. }
-        | WriteOp::Hold(inode)
-        | WriteOp::Defer(inode)
-        | WriteOp::Seal(inode) => Some(*inode),
+        WriteOp::Setattr { inode, .. } | WriteOp::Hold(inode) => Some(*inode),
         _ => None,
     }
 }

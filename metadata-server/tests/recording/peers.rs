@@ -215,7 +215,15 @@ impl Run {
                     let op = WriteOp::Setattr { inode, change: self.dice.message("") };
                     batch.changes.push(Deferred { op, time: self.leader.now().wall, created: None });
                 }
-                self.call(peer, Request::Batch { sequence: number, low_water: 0, batch });
+                self.call(
+                    peer,
+                    Request::ExtendedBatch {
+                        sequence: number,
+                        low_water: 0,
+                        batch,
+                        extras: Default::default(),
+                    },
+                );
             }
             190..270 => self.random_call(anyone, "", is_late),
             270..290 => self.random_call(anyone, "Meta", is_late),
@@ -415,7 +423,7 @@ impl Run {
                 );
             }
             Ok(Reply::Queued(queued)) => _ = self.queued.insert(queued.ticket, (index, call)),
-            Ok(Reply::Batched(batched) | Reply::BatchedWithTerms(batched, _)) => {
+            Ok(Reply::BatchedWithTerms(batched, _)) => {
                 peer.write_behind.extend(batched.grants.iter().map(|grant| grant.attr.inode));
             }
             Err(_) if matches!(call.request, Request::Meta(MetaRequest::Attach { .. })) => {
@@ -446,7 +454,10 @@ impl Run {
             Notice::ReturnWriteBehind(inode) => {
                 let (mut batch, own) = (Batch::default(), self.peers[peer].write_behind.drain(..));
                 batch.returns = own.chain(inode).map(|inode| (inode, Parts::NONE)).collect();
-                self.call(peer, Request::Batch { sequence, low_water, batch });
+                self.call(
+                    peer,
+                    Request::ExtendedBatch { sequence, low_water, batch, extras: Default::default() },
+                );
             }
             Notice::Meta(Push::RecallHold(inode) | Push::Settle(inode)) => {
                 let change = LeaseChange::new(inode, WriteMode::None);

@@ -110,7 +110,7 @@ impl Rights {
                 WriteMode::Shared | WriteMode::Exclusive => row(Clients, Writes, Guarded),
             },
             Request::ConditionalWrite { op, .. } => row(Clients, effect_of(op), Guarded),
-            Request::Batch { .. } | Request::ExtendedBatch { .. } | Request::BatchWithTail { .. } => {
+            Request::ExtendedBatch { .. } | Request::BatchWithTail { .. } => {
                 row(Clients, Writes, Guarded)
             }
             Request::ChangeZnodes { .. } => row(Clients, Writes, Superuser),
@@ -269,7 +269,7 @@ impl Rights {
             | Op::Claim { target: Target::Record(_) | Target::Instance(..) | Target::Token(..), .. } => {
                 row(Clients, Writes, Guarded)
             }
-            Op::SetPermissions((_, name), _) | Op::ReplacePermissions { subject: (_, name), .. } => {
+            Op::ReplacePermissions { subject: (_, name), .. } => {
                 let is_private = name.as_ref().and_then(PrivateNames::split).is_some();
                 row(Clients, Writes, if is_private { Guarded } else { Superuser })
             }
@@ -334,8 +334,7 @@ fn effect_of(op: &WriteOp) -> Effect {
         | WriteOp::StopWaiting { .. }
         | WriteOp::KeepLocks(_)
         | WriteOp::ReturnLocks { .. }
-        | WriteOp::Hold(_)
-        | WriteOp::ReleaseHold { .. } => Reads,
+        | WriteOp::Hold(_) => Reads,
         WriteOp::Create { .. }
         | WriteOp::Tmpfile { .. }
         | WriteOp::Link { .. }
@@ -347,10 +346,6 @@ fn effect_of(op: &WriteOp) -> Effect {
         | WriteOp::Removexattr { .. }
         | WriteOp::WriteInline { .. }
         | WriteOp::CommitWrite { .. }
-        | WriteOp::CommitAppends { .. }
-        | WriteOp::Defer(_)
-        | WriteOp::Settle { .. }
-        | WriteOp::Seal(_)
         | WriteOp::BreakLock { .. } => Writes,
     }
 }

@@ -135,12 +135,7 @@ impl Scope {
             | WriteOp::Rename { .. }
             | WriteOp::WriteInline { .. }
             | WriteOp::CommitWrite { .. }
-            | WriteOp::CommitAppends { .. }
             | WriteOp::Hold(_)
-            | WriteOp::ReleaseHold { .. }
-            | WriteOp::Defer(_)
-            | WriteOp::Settle { .. }
-            | WriteOp::Seal(_)
             | WriteOp::Lock { .. }
             | WriteOp::Unlock { .. }
             | WriteOp::CancelWait { .. }

@@ -72,8 +72,8 @@ pub enum Op {
     Lock { name: EntryName, request: LockRequest, wait: bool, holder: LockHolderInfo, uid: u32 },
     /// Sets the value of the exclusive holder with this owner; ESTALE if that is not the holder.
     Publish(EntryName, u64, Bytes),
-    /// `None` restores the default.
-    SetPermissions(Subject, Option<Permissions>),
+    #[doc(hidden)]
+    RetiredSetPermissions(crate::retired::Retired),
     /// Appends a record to a queue.
     Enqueue(EntryName, Bytes),
     /// → `Granted` or `Queued`
@@ -98,7 +98,7 @@ pub enum Op {
     Watch(Vec<u8>),
     /// → `Bytes` of a [`transaction::Failure`] if nothing was changed
     Transact(Vec<transaction::Step>),
-    /// [`Self::SetPermissions`] as a compare-and-set.
+    /// Sets permissions by compare-and-set. `None` is the default.
     ReplacePermissions {
         /// Whose they are.
         subject: Subject,

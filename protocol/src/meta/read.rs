@@ -31,7 +31,7 @@ pub enum ReadOp {
     /// → [`MetaReply::Bytes`]
     Readlink(InodeId),
     /// Entries after `cookie` (0 from the start) in stable order → [`MetaReply::Entries`]. Their attributes are committed
-    /// ones: times of a file that a session overwrites may be newer ([`WriteOp::Defer`]), and [`ReadOp::Getattr`] tells.
+    /// ones: times of a file that a session overwrites may be newer, and [`ReadOp::Getattr`] tells.
     Readdir {
         /// Directory.
         inode: InodeId,
@@ -52,8 +52,8 @@ pub enum ReadOp {
     },
     /// → [`MetaReply::Names`]
     Listxattr(InodeId),
-    /// → [`MetaReply::Statfs`]
-    Statfs,
+    #[doc(hidden)]
+    RetiredStatfs(crate::retired::Retired),
     /// A lock that would keep this one from being granted → [`MetaReply::Conflict`]
     TestLock {
         /// What is locked.
@@ -78,29 +78,11 @@ pub enum ReadOp {
     /// Space of the pool that the inode's files are in → [`MetaReply::Statfs`]
     StatfsAt(InodeId),
     /// As [`ReadOp::View`], for who reads the bytes meanwhile → [`MetaReply::Confirmed`]; [`MetaError::Busy`]
-    /// while another session has [sealed](WriteOp::Seal) it, or may have [appended](WriteOp::CommitAppends) to it
+    /// while another session has its [exclusive](crate::lease::WriteMode::Exclusive) lease
     Confirm {
         /// The file.
         inode: InodeId,
         /// As in [`ReadOp::View`].
         known: u64,
-    },
-    /// As [`ReadOp::Getattr`], for who wants to remember the answer → [`MetaReply::Seen`]
-    SeeInode(InodeId),
-    /// As [`ReadOp::Readdir`], likewise → [`MetaReply::SeenEntries`]
-    SeeEntries {
-        /// Directory.
-        inode: InodeId,
-        /// Cookie of the last entry seen.
-        cookie: u64,
-        /// Most entries, at most 1,024.
-        limit: u32,
-    },
-    /// As [`ReadOp::Lookup`], likewise; that there is no such name is an answer, too
-    SeeEntry {
-        /// Directory.
-        parent: InodeId,
-        /// Name in it.
-        name: EntryName,
     },
 }

@@ -158,7 +158,7 @@ pub enum MetaReply {
     Confirmed {
         /// The view; `None` if the one at hand is current.
         view: Option<FileView>,
-        /// As in [`MetaReply::Seen`]; attributes are current, too.
+        /// Always false.
         is_leased: bool,
         /// Committed map epoch of the state that was read: every write that was acknowledged before the question was
         /// acknowledged under a configuration that the map of this epoch has, or an older one.
@@ -168,22 +168,10 @@ pub enum MetaReply {
     DeclaredLost(LossReport),
     /// Answer to [`MetaRequest::Balance`].
     Balanced(BalanceReport),
-    /// Directory entries.
-    SeenEntries {
-        /// Entries in order.
-        entries: Vec<DirEntry>,
-        /// Nothing follows.
-        end: bool,
-        /// For each entry whether name and attributes are leased as in [`MetaReply::Seen`]; empty: none is.
-        are_leased: Vec<bool>,
-    },
-    /// What an inode or a name is.
-    Seen {
-        /// `None`: the directory has no such name.
-        attr: Option<Attr>,
-        /// Nobody else changes the inode, nor the directory that was looked in, for [`LEASE_MS`] from when this was asked.
-        is_leased: bool,
-    },
+    #[doc(hidden)]
+    RetiredSeenEntries(crate::retired::Retired),
+    #[doc(hidden)]
+    RetiredSeen(crate::retired::Retired),
     /// The file is the session's to write.
     Held {
         /// Where the bytes are.

@@ -113,13 +113,8 @@ pub enum WriteOp {
     /// other sessions wait. On an inline file this also commits the truncation that cuts leftovers of earlier
     /// spills. Expiry truncates the file at its committed size.
     Hold(InodeId),
-    /// Gives the hold back → [`MetaReply::Done`]. Idempotent.
-    ReleaseHold {
-        /// The file.
-        inode: InodeId,
-        /// An extension failed half-way: bytes past the committed size may be in objects and must be cut.
-        dirty: bool,
-    },
+    #[doc(hidden)]
+    RetiredReleaseHold(crate::retired::Retired),
     /// Chunk data was written under the view of `truncate_seq`: commits times, space and size →
     /// [`MetaReply::Written`]. [`MetaError::Respill`] if the inode was truncated since, so that the data must be
     /// written again.
@@ -172,20 +167,10 @@ pub enum WriteOp {
         /// Name under `.zabfs/locks`.
         name: EntryName,
     },
-    /// The right to overwrite a file in chunks and commit its times later, by [`WriteOp::Settle`], together with the hold
-    /// → [`MetaReply::Held`]. [`MetaError::Busy`] if another session has the hold, which is not asked for it, or
-    /// [`MetaError::Respill`] if the file is in its znode. The right lasts as long as the hold, until it is given back,
-    /// or until [`Push::Settle`] asks for it. Expiry sets the times, as nobody knows what the session had written.
-    Defer(InodeId),
-    /// Commits times that were deferred → [`MetaReply::Done`]. Without the right it does nothing.
-    Settle {
-        /// The file.
-        inode: InodeId,
-        /// Something was overwritten since the last time: mtime and ctime become that of this transaction.
-        changed: bool,
-        /// The right is given back.
-        done: bool,
-    },
+    #[doc(hidden)]
+    RetiredDefer(crate::retired::Retired),
+    #[doc(hidden)]
+    RetiredSettle(crate::retired::Retired),
     /// From now on this session alone decides who holds these flocks or POSIX locks of a file → [`MetaReply::KeptLocks`].
     /// [`MetaError::Busy`] while another session holds or waits for one, or anybody waits. It lasts until
     /// [`WriteOp::ReturnLocks`], which [`Push::ReturnLocks`] asks for, or the end of the session.
@@ -198,28 +183,10 @@ pub enum WriteOp {
         /// Those that are held. The session is the asking one, whatever they say.
         holders: Vec<LockEntry>,
     },
-    /// The hold, and until this session's next commit of a write nobody else reads the file: [`ReadOp::Confirm`] says
-    /// [`MetaError::Busy`] → [`MetaReply::Held`]. For a write whose parts others must see all of or nothing: over what is
-    /// there already, in several objects or beyond the end as well. The end of the hold ends it too.
-    Seal(InodeId),
-    /// As [`WriteOp::CommitWrite`] under the hold, and with the right to go on appending without commits up to `reach` →
-    /// [`MetaReply::Written`]. It comes with the right to [defer](WriteOp::Defer) times and ends with it. Until the next of
-    /// these nobody else is told the size, or reads the file. If the session ends, the data servers are asked where its
-    /// bytes end: so each append is one data operation, at the end of what is there.
-    CommitAppends {
-        /// The file.
-        inode: InodeId,
-        /// Newest truncation that the data operations carried.
-        truncate_seq: u64,
-        /// End of what is written.
-        end: u64,
-        /// Newly allocated bytes.
-        allocated: i64,
-        /// At most [`REACH_MAX`] beyond `end`. 0: both rights are given back.
-        reach: u64,
-        /// As in [`WriteOp::CommitWrite`].
-        kill_privileges: bool,
-    },
+    #[doc(hidden)]
+    RetiredSeal(crate::retired::Retired),
+    #[doc(hidden)]
+    RetiredCommitAppends(crate::retired::Retired),
     /// Leaves the queue → [`MetaReply::Done`]. A grant that happened meanwhile stays → [`MetaReply::Granted`]: it may have replaced
     /// what its owner held before, which giving it back would take away.
     StopWaiting {
@@ -230,8 +197,6 @@ pub enum WriteOp {
     },
 }
 
-/// Bytes that a session may append to a file without committing the size.
-pub const REACH_MAX: u64 = 64 << 20;
 
 /// What `Create` makes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -54,7 +54,7 @@ impl Coverage {
 
     /// The variants that no sample has.
     pub(super) fn missed(&self) -> Vec<&String> {
-        self.variants.difference(&self.reached).collect()
+        self.variants.difference(&self.reached).filter(|name| !name.contains("::Retired")).collect()
     }
 }
 
@@ -244,6 +244,9 @@ impl<'de> de::Deserializer<'de> for &mut Sampler<'_> {
     ) -> Result<V::Value, Error> {
         // A `Result` is another type in every place.
         let owner = if name == "Result" { self.place.clone() } else { qualified(name, variants) };
+        if variants.is_empty() {
+            return Err(de::Error::custom("it is retired"));
+        }
         let index = self.choose(variants.len());
         self.place = format!("{owner}::{}", variants[index]);
         self.found.reached.push(self.place.clone());

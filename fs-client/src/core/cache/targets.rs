@@ -73,12 +73,7 @@ impl Targets {
             }
             WriteOp::WriteInline { inode, .. }
             | WriteOp::Hold(inode)
-            | WriteOp::ReleaseHold { inode, .. }
-            | WriteOp::CommitWrite { inode, .. }
-            | WriteOp::CommitAppends { inode, .. }
-            | WriteOp::Defer(inode)
-            | WriteOp::Settle { inode, .. }
-            | WriteOp::Seal(inode) => Self::inode(*inode),
+            | WriteOp::CommitWrite { inode, .. } => Self::inode(*inode),
             WriteOp::Tmpfile { .. } => ordered,
             WriteOp::Lock { .. }
             | WriteOp::CancelWait { .. }

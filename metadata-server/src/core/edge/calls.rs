@@ -83,16 +83,14 @@ impl<D: Disk, T> Turn<'_, D, T> {
                 let change = ChangeLease::new(&change, manner.0, ticket, &all.snapshots);
                 all.downloads.append(cx, manner.1, |cx| run_once(cx, numbered(sequence, low_water), change))
             }),
-            Request::Batch { sequence, low_water, batch } => {
-                self.tree(|_, cx| run_once(cx, numbered(sequence, low_water), CommitBatch::new(&batch, None)))
-            }
+            Request::RetiredBatch(never) => match never {},
             Request::ExtendedBatch { sequence, low_water, batch, extras } => self.tree(|_, cx| {
-                run_once(cx, numbered(sequence, low_water), CommitBatch::new(&batch, Some(&extras)))
+                run_once(cx, numbered(sequence, low_water), CommitBatch::new(&batch, &extras, None))
             }),
             Request::BatchWithTail { sequence, low_water, batch, extras, tail } => self.tree(|_, cx| {
                 // Others may be waiting for the batch, so it must not wait for them.
                 let numbered = Numbered { waiting: Waiting::Refused, ..numbered(sequence, low_water) };
-                let commit = CommitBatch::new(&batch, Some(&extras)).with_tail(cx, &tail);
+                let commit = CommitBatch::new(&batch, &extras, Some(&tail));
                 run_once(cx, numbered, commit)
             }),
             Request::Reassert(leases) => self.tree(|_, cx| leases::reassert(cx, client, leases)),
@@ -245,7 +243,7 @@ pub(crate) fn call_label(request: &Request) -> &'static str {
         | Request::Monitor(monitor::Request::Cold(protocol::cold::Request::Report(_)))
         | Request::Testify(_) => "heartbeat",
         Request::Reassert(_) | Request::Release(_) | Request::ChangeLease { .. } => "lease",
-        Request::Batch { .. } | Request::ExtendedBatch { .. } => "batch",
+        Request::ExtendedBatch { .. } => "batch",
         Request::Announce(_) => "session",
         Request::ChangeZnodes { .. } | Request::ReadZnode(_) | Request::ZnodeEvents(_) => "znode",
         Request::Coordinate { .. } | Request::ReadCoordination(_) => "coordination",

@@ -138,13 +138,13 @@ pub(crate) fn request_label(request: &MetaRequest) -> &'static str {
 
 fn read_label(op: &ReadOp) -> &'static str {
     match op {
-        ReadOp::Lookup { .. } | ReadOp::SeeEntry { .. } | ReadOp::Parent(_) => "lookup",
-        ReadOp::Getattr(_) | ReadOp::SeeInode(_) => "getattr",
+        ReadOp::Lookup { .. } | ReadOp::Parent(_) => "lookup",
+        ReadOp::Getattr(_) => "getattr",
         ReadOp::View { .. } | ReadOp::Confirm { .. } => "layout",
-        ReadOp::Readdir { .. } | ReadOp::SeeEntries { .. } => "readdir",
+        ReadOp::Readdir { .. } => "readdir",
         ReadOp::Readlink(_) => "readlink",
         ReadOp::Getxattr { .. } | ReadOp::Listxattr(_) => "getxattr",
-        ReadOp::Statfs | ReadOp::StatfsAt(_) => "statfs",
+        ReadOp::StatfsAt(_) => "statfs",
         ReadOp::TestLock { .. } | ReadOp::LockState(_) | ReadOp::NamedLocks | ReadOp::WaitState { .. } => {
             "lock"
         }
@@ -162,10 +162,8 @@ pub(super) fn write_label(op: &WriteOp) -> &'static str {
         WriteOp::Setattr { .. } => "setattr",
         WriteOp::Setxattr { .. } | WriteOp::Removexattr { .. } => "setxattr",
         WriteOp::WriteInline { .. } => "write_inline",
-        WriteOp::CommitWrite { .. } | WriteOp::CommitAppends { .. } | WriteOp::Settle { .. } => {
-            "commit_write"
-        }
-        WriteOp::Hold(_) | WriteOp::ReleaseHold { .. } | WriteOp::Defer(_) | WriteOp::Seal(_) => "lease",
+        WriteOp::CommitWrite { .. } => "commit_write",
+        WriteOp::Hold(_) => "lease",
         WriteOp::Lock { .. }
         | WriteOp::Unlock { .. }
         | WriteOp::CancelWait { .. }

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// Whether it is refused while the leader's disk is nearly full.
 fn needs_space(op: &Op) -> bool {
-    matches!(op, Op::Enqueue(..) | Op::Transact(_) | Op::SetPermissions(..) | Op::ReplacePermissions { .. })
+    matches!(op, Op::Enqueue(..) | Op::Transact(_) | Op::ReplacePermissions { .. })
 }
 
 pub(crate) struct Coordinate<'a> {

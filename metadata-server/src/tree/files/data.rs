@@ -78,19 +78,6 @@ impl Prep<'_> {
         Ok(MetaReply::Held { view: self.view(inode)?, fence: locks::fence(self)? })
     }
 
-    /// The hold; and what the session writes now others see all of or nothing.
-    pub(super) fn seal(&mut self, session: SessionId, id: InodeId) -> Result<MetaReply> {
-        self.hold(session, id)?;
-        let mut inode = self.file(id)?;
-        // What is in the znode changes as a whole anyway.
-        if inode.chunked {
-            inode.sealed_by = Some(session);
-            self.note_seal(&mut inode);
-            self.put_inode(&inode);
-        }
-        self.held(&inode)
-    }
-
     /// What the session wrote is whole.
     pub(crate) fn unseal(&self, session: SessionId, inode: &mut Inode) {
         if inode.sealed_by == Some(session) {

@@ -17,28 +17,6 @@ use protocol::qualifier::Qualifier;
 use protocol::{Errno, InodeId, SessionId, Timestamp};
 
 impl Prep<'_> {
-    pub(super) fn defer(&mut self, session: SessionId, id: InodeId) -> Result<MetaReply> {
-        if writers(&self.draft, &self.file(id)?)?.iter().any(|writer| *writer != session) {
-            return Err(MetaError::Busy.into());
-        }
-        if !self.file(id)?.chunked {
-            return Err(MetaError::Respill.into());
-        }
-        self.hold(session, id)?;
-        let mut inode = self.file(id)?;
-        inode.deferred_by = Some(session);
-        self.put_inode(&inode);
-        self.held(&inode)
-    }
-
-    /// Whether this commits what the session was allowed to defer: nobody else has seen the inode since.
-    pub fn defers(&self, session: SessionId, op: &WriteOp) -> Result<bool> {
-        let (WriteOp::Settle { inode, .. } | WriteOp::CommitAppends { inode, .. }) = op else {
-            return Ok(false);
-        };
-        Ok(self.find_inode(*inode)?.is_some_and(|inode| inode.deferred_by == Some(session)))
-    }
-
     pub(crate) fn settle(
         &mut self,
         session: SessionId,
@@ -57,23 +35,6 @@ impl Prep<'_> {
         }
         self.put_inode(&inode);
         Ok(MetaReply::Done)
-    }
-
-    /// From now on the holder may append up to `reach` without commits. 0: it may defer nothing more.
-    pub(super) fn lend_end(&mut self, session: SessionId, id: InodeId, reach: u64) -> Result<()> {
-        let mut inode = self.file(id)?;
-        if self.load::<SessionId>(&key::hold(id))? != Some(session) {
-            return Err(MetaError::Respill.into());
-        }
-        if reach > inode.attr.size.saturating_add(REACH_MAX) {
-            return Err(Errno::EINVAL.into());
-        }
-        // An older question may come after a newer one, whose answer the session counts on.
-        let lent = inode.open_end().filter(|_| reach > 0).map_or(0, |_| inode.reach);
-        inode.deferred_by = (reach > 0).then_some(session);
-        inode.reach = reach.max(lent);
-        self.put_inode(&inode);
-        Ok(())
     }
 
     /// The data servers said up to where the bytes go that an ended session appended: that is the size.

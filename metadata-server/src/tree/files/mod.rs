@@ -143,7 +143,7 @@ impl<'a> Prep<'a> {
     /// Executes a change without regard to znodes.
     pub(super) fn execute_plain(&mut self, session: SessionId, op: &WriteOp) -> Result<MetaReply> {
         self.check_protection(session, op)?;
-        if let WriteOp::Hold(inode) | WriteOp::Seal(inode) | WriteOp::Defer(inode) = op {
+        if let WriteOp::Hold(inode) = op {
             snapshot::check_unstamped(self, *inode)?;
         }
         match op {
@@ -166,11 +166,6 @@ impl<'a> Prep<'a> {
                 self.write_inline(session, *inode, *offset, data, *kill_privileges)
             }
             WriteOp::Hold(inode) => self.hold(session, *inode),
-            WriteOp::ReleaseHold { inode, dirty: false } => self.release_hold(session, *inode),
-            WriteOp::ReleaseHold { inode, dirty: true } => {
-                self.abandon_hold(session, *inode)?;
-                Ok(MetaReply::Done)
-            }
             WriteOp::CommitWrite { inode, truncate_seq, end, allocated, kill_privileges } => {
                 self.commit_write(session, *inode, *truncate_seq, *end, *allocated, *kill_privileges)
             }
@@ -185,14 +180,6 @@ impl<'a> Prep<'a> {
                 locks::stop_waiting(self, session, resource, *waiter)
             }
             WriteOp::BreakLock { name } => locks::break_lock(self, name),
-            WriteOp::Defer(inode) => self.defer(session, *inode),
-            WriteOp::Seal(inode) => self.seal(session, *inode),
-            WriteOp::CommitAppends { inode, truncate_seq, end, allocated, reach, kill_privileges: kill } => {
-                let written = self.commit_write(session, *inode, *truncate_seq, *end, *allocated, *kill)?;
-                self.lend_end(session, *inode, *reach)?;
-                Ok(written)
-            }
-            WriteOp::Settle { inode, changed, done } => self.settle(session, *inode, *changed, *done),
             WriteOp::KeepLocks(resource) => locks::keep_locks(self, session, resource),
             WriteOp::ReturnLocks { resource, holders } => {
                 locks::return_locks(self, session, resource, holders)

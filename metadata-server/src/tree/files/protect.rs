@@ -65,14 +65,8 @@ impl Prep<'_> {
                 let size = self.inode(*inode)?.attr.size;
                 self.check_write(session, *inode, offset.is_none_or(|offset| offset >= size))
             }
-            WriteOp::Hold(inode) | WriteOp::Seal(inode) | WriteOp::Defer(inode) => {
-                self.check_write(session, *inode, true)
-            }
-            WriteOp::CommitWrite { inode, .. } | WriteOp::CommitAppends { inode, .. } => {
-                self.check_commit(session, *inode)
-            }
-            // These end a write lease, which was checked when it was granted.
-            WriteOp::ReleaseHold { .. } | WriteOp::Settle { .. } => Ok(()),
+            WriteOp::Hold(inode) => self.check_write(session, *inode, true),
+            WriteOp::CommitWrite { inode, .. } => self.check_commit(session, *inode),
             // Flags do not restrict locks.
             WriteOp::Lock { .. }
             | WriteOp::Unlock { .. }

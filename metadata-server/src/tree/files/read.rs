@@ -68,24 +68,12 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
             let inode = inode(state, *id)?;
             settled(&inode, session, MetaReply::Attr(inode.attr))
         }
-        ReadOp::SeeInode(id) => {
-            let inode = inode(state, *id)?;
-            settled(&inode, session, seen(Some(inode.attr)))
-        }
-        ReadOp::SeeEntry { parent, name } => match entry(state, *parent, name)? {
-            Some(inode) => settled(&inode, session, seen(Some(inode.attr))),
-            None => Ok(seen(None)),
-        },
         ReadOp::View { inode, known } => view(state, session, *inode, *known),
         ReadOp::Confirm { inode, known } => confirm(state, session, *inode, *known),
         ReadOp::Readlink(id) => readlink(state, *id),
         ReadOp::Readdir { inode, cookie, limit } => {
             let (entries, end) = readdir(state, *inode, *cookie, *limit)?;
             Ok(MetaReply::Entries { entries, end })
-        }
-        ReadOp::SeeEntries { inode, cookie, limit } => {
-            let (entries, end) = readdir(state, *inode, *cookie, *limit)?;
-            Ok(MetaReply::SeenEntries { entries, end, are_leased: Vec::new() })
         }
         ReadOp::Parent(id) => Ok(MetaReply::Entry(inode(state, inode(state, *id)?.parent)?.attr)),
         ReadOp::Getxattr { inode: id, name } => {
@@ -110,7 +98,7 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
                 names.filter(|name| name != FLAGS_XATTR && !is_internal_xattr(name)).collect(),
             ))
         }
-        ReadOp::Statfs | ReadOp::StatfsAt(_) => {
+        ReadOp::StatfsAt(_) => {
             let counters: Counters = load(state, &key::system("counters"))?.unwrap_or_default();
             Ok(MetaReply::Statfs(Space { inodes: counters.inodes, ..space }))
         }
@@ -207,11 +195,6 @@ fn entry(state: &dyn View, parent: InodeId, name: &EntryName) -> Result<Option<I
     directory(state, parent)?;
     let dentry: Option<Dentry> = load(state, &key::dentry(parent, name))?;
     dentry.map(|dentry| inode(state, dentry.inode)).transpose()
-}
-
-/// Only calls are granted leases.
-fn seen(attr: Option<Attr>) -> MetaReply {
-    MetaReply::Seen { attr, is_leased: false }
 }
 
 fn view(state: &dyn View, session: SessionId, id: InodeId, known: u64) -> Result<MetaReply> {

@@ -91,25 +91,22 @@ impl Guard<'_> {
     #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
     pub(crate) fn read(&self, op: &ReadOp) -> Verdict {
         match op {
-            ReadOp::Lookup { parent, name } | ReadOp::SeeEntry { parent, name } => self.lookup(*parent, name),
+            ReadOp::Lookup { parent, name } => self.lookup(*parent, name),
             ReadOp::Getxattr { name, .. } if self.scope.root_squash && name.starts_with(b"trusted.") => {
                 NEEDS_ROOT
             }
             ReadOp::Getxattr { inode, name } if name.starts_with(b"user.") => self.check(*inode, READ),
             ReadOp::Getattr(inode)
-            | ReadOp::SeeInode(inode)
             | ReadOp::Readlink(inode)
             | ReadOp::Listxattr(inode)
             | ReadOp::Path(inode)
             | ReadOp::Getxattr { inode, .. } => self.check(*inode, 0),
             ReadOp::View { inode, .. } | ReadOp::Confirm { inode, .. } => self.check(*inode, READ),
-            ReadOp::Readdir { inode, .. } | ReadOp::SeeEntries { inode, .. } => {
-                self.check(*inode, READ | SEARCH)
-            }
+            ReadOp::Readdir { inode, .. } => self.check(*inode, READ | SEARCH),
             ReadOp::Parent(inode) => self.check(self.inode(*inode, 0)?.parent, 0),
             ReadOp::TestLock { resource, .. } | ReadOp::LockState(resource) => self.resource(resource),
             ReadOp::NamedLocks => self.global(),
-            ReadOp::Statfs | ReadOp::StatfsAt(_) | ReadOp::WaitState { .. } => Ok(()),
+            ReadOp::StatfsAt(_) | ReadOp::WaitState { .. } => Ok(()),
         }
     }
 
@@ -155,19 +152,14 @@ impl Guard<'_> {
             WriteOp::Setxattr { inode, .. }
             | WriteOp::Removexattr { inode, .. }
             | WriteOp::WriteInline { inode, .. }
-            | WriteOp::CommitWrite { inode, .. }
-            | WriteOp::CommitAppends { inode, .. }
-            | WriteOp::Defer(inode)
-            | WriteOp::Seal(inode) => self.check(*inode, READ | WRITE),
+            | WriteOp::CommitWrite { inode, .. } => self.check(*inode, READ | WRITE),
             WriteOp::Hold(inode) => self.check(*inode, READ),
             WriteOp::Lock { resource: LockResource::Named(name), request, .. } => {
                 self.named_lock(name, request)
             }
             WriteOp::Lock { resource, .. } | WriteOp::KeepLocks(resource) => self.resource(resource),
             WriteOp::BreakLock { name } => self.name(name),
-            WriteOp::ReleaseHold { .. }
-            | WriteOp::Settle { .. }
-            | WriteOp::Unlock { .. }
+            WriteOp::Unlock { .. }
             | WriteOp::CancelWait { .. }
             | WriteOp::StopWaiting { .. }
             | WriteOp::ReturnLocks { .. } => Ok(()),
@@ -262,7 +254,7 @@ impl Guard<'_> {
             Op::Watch(path) => self.watch(path),
             Op::Transact(steps) => steps.iter().try_for_each(|step| self.step(step)),
             Op::Release { .. } | Op::Update(..) => Ok(()),
-            Op::SetPermissions((_, name), _) | Op::ReplacePermissions { subject: (_, name), .. } => {
+            Op::ReplacePermissions { subject: (_, name), .. } => {
                 name.as_ref().map_or_else(|| self.global(), |name| self.name(name))?;
                 if self.scope.root_squash { NEEDS_ROOT } else { Ok(()) }
             }

@@ -25,4 +25,5 @@ pub(crate) use leader::subtree::{
 pub(crate) use leader::write::ChangeLease;
 pub(crate) use prep::batch::{holder, refuse, release_write_behind};
 pub(crate) use prep::staging::may_be_staged;
+pub use prep::{Allowed, change_lease};
 pub(crate) use prep::{abandon_writer, drop_writers, recall_other_writers, write_mode, writers};

@@ -80,7 +80,8 @@ fn a_snapshot_waits_only_for_the_pools_of_its_tree() {
             allocated: 1 << 20,
             kill_privileges: false,
         });
-        write(WriteOp::ReleaseHold { inode, dirty: false });
+        let close = MetaRequest::CloseFile { inode, handle: 0, release_hold: true };
+        farm.rig.answer(farm.admin.connection, close).expect("it has the hold");
         top
     });
     let mut is_ready = [false; 2];

@@ -56,7 +56,7 @@ pub(super) fn coordinate(
         }
         Op::Publish(name, owner, value) => publish(prep, name, (session, *owner), value)?,
         Op::Update(number, value) => update_instance(prep, (session, *number), value)?,
-        Op::SetPermissions(subject, permissions) => set_permissions(prep, subject, *permissions)?,
+        Op::RetiredSetPermissions(never) => match *never {},
         Op::ReplacePermissions { subject, old, new } => {
             if prep.load(&rows::permissions(subject).ok_or(Errno::EINVAL)?)? != *old {
                 return Err(Errno::EAGAIN.into());

@@ -42,7 +42,6 @@ fn read_file(cx: &mut Context<'_>, Sender { client, session }: Sender, op: &Read
         sessions::clear_stale_locks(cx, resource, request, (false, false))?;
     }
     let space = match op {
-        ReadOp::Statfs => cx.servers.space_of(cx.replica, DEFAULT_POOL),
         ReadOp::StatfsAt(inode) => space_at(cx, *inode),
         _ => Space::default(),
     };
@@ -137,7 +136,7 @@ pub(crate) fn close_file(
         Growth::Exempt,
         |prep| {
             if release {
-                prep.execute(session, &WriteOp::ReleaseHold { inode, dirty: false })?;
+                prep.release_hold(session, inode)?;
             }
             if unpin {
                 sessions::release_pins(prep, session, [inode])?;

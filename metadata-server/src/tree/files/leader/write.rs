@@ -107,11 +107,6 @@ fn growth_of(op: &WriteOp) -> Growth {
         | WriteOp::Removexattr { .. }
         | WriteOp::CommitWrite { .. }
         | WriteOp::Hold(_)
-        | WriteOp::ReleaseHold { .. }
-        | WriteOp::Defer(_)
-        | WriteOp::Seal(_)
-        | WriteOp::Settle { .. }
-        | WriteOp::CommitAppends { .. }
         | WriteOp::Lock { .. }
         | WriteOp::Unlock { .. }
         | WriteOp::CancelWait { .. }

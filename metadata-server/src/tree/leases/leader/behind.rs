@@ -58,11 +58,6 @@ impl<'a> Subjects<'a> {
             | WriteOp::WriteInline { inode, .. }
             | WriteOp::CommitWrite { inode, .. } => Self::inode(*inode),
             WriteOp::Hold(_)
-            | WriteOp::ReleaseHold { .. }
-            | WriteOp::Defer(_)
-            | WriteOp::Seal(_)
-            | WriteOp::Settle { .. }
-            | WriteOp::CommitAppends { .. }
             | WriteOp::Lock { .. }
             | WriteOp::Unlock { .. }
             | WriteOp::CancelWait { .. }
@@ -75,19 +70,16 @@ impl<'a> Subjects<'a> {
 
     pub(crate) fn of_read(op: &'a ReadOp) -> Self {
         match op {
-            ReadOp::Lookup { parent, name } | ReadOp::SeeEntry { parent, name } => Self::name(*parent, name),
+            ReadOp::Lookup { parent, name } => Self::name(*parent, name),
             ReadOp::Getattr(inode)
-            | ReadOp::SeeInode(inode)
             | ReadOp::Path(inode)
             | ReadOp::Getxattr { inode, .. }
             | ReadOp::Listxattr(inode)
             | ReadOp::View { inode, .. }
             | ReadOp::Confirm { inode, .. }
-            | ReadOp::Readdir { inode, .. }
-            | ReadOp::SeeEntries { inode, .. } => Self::inode(*inode),
+            | ReadOp::Readdir { inode, .. } => Self::inode(*inode),
             ReadOp::Readlink(_)
             | ReadOp::Parent(_)
-            | ReadOp::Statfs
             | ReadOp::StatfsAt(_)
             | ReadOp::TestLock { .. }
             | ReadOp::LockState(_)

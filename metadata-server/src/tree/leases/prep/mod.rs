@@ -22,16 +22,17 @@ use protocol::{Errno, FileKind, InodeId, SessionId};
 
 /// What the leader allows beside what was asked for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowed {
+pub struct Allowed {
     /// The exclusive lease instead of a lesser one.
-    pub(crate) upgrade: bool,
+    pub upgrade: bool,
     /// Writing. Without it the session only keeps others from changing the size while it reads.
-    pub(crate) write: bool,
+    pub write: bool,
     /// A new or longer append reservation.
-    pub(crate) reserve: bool,
+    pub reserve: bool,
 }
 
-pub(super) fn change_lease(
+/// Gives a session's write lease on a file its next state, or refuses with recalls.
+pub fn change_lease(
     prep: &mut Prep<'_>,
     session: SessionId,
     change: &LeaseChange,
