@@ -1,9 +1,7 @@
 //! The core of one server between the quorum, the connections and the disk: moves what goes in and comes out.
 
 use crate::backup::{BackupView, Backups};
-use crate::core::{
-    Action, Broadcast, ClientId, Core, DataCalls, Now, Output, TrimFailed, call_label, request_label,
-};
+use crate::core::{Action, Broadcast, ClientId, Core, DataCalls, Now, TrimFailed, call_label};
 use crate::disk_layer::{DiskLayer, RowSink, StateFile, StateSpace};
 use crate::gateway::{Gateway, Route};
 use crate::metrics::{self, Counters};
@@ -102,9 +100,39 @@ struct Link {
     notices: Option<mpsc::Sender<Notice>>,
 }
 
+/// Where the answer to a call goes.
+pub(crate) struct Asker {
+    responder: Responder<Response>,
+    /// It came as a request on channel 1, and is answered without the wrapping of a call.
+    is_plain: bool,
+}
+
+impl Asker {
+    pub(crate) fn of_call(responder: Responder<Response>) -> Self {
+        Self { responder, is_plain: false }
+    }
+
+    pub(crate) fn of_request(responder: Responder<MetaResponse>) -> Self {
+        Self { responder: responder.cast(), is_plain: true }
+    }
+
+    fn answer(self, response: Response) {
+        if !self.is_plain {
+            return self.responder.send(&response, Bytes::new());
+        }
+        let response = response.and_then(|reply| match reply {
+            protocol::call::Reply::Meta(reply) => Ok(reply),
+            _ => Err(protocol::meta::MetaError::Refused(
+                "a connection makes either calls or plain changes".into(),
+            )),
+        });
+        self.responder.cast().send(&response, Bytes::new());
+    }
+}
+
 /// See the module. Lives on the server's one thread.
 pub struct Node {
-    core: Core<DiskLayer, Responder<MetaResponse>>,
+    core: Core<DiskLayer, Asker>,
     quorum: Quorum,
     file: StateFile,
     pub(crate) read_ahead: Rc<ReadAhead>,
@@ -142,7 +170,7 @@ pub struct Node {
 impl Node {
     /// A server whose state is in `file`, which `core` reads. Objects to be cut go to `trims`.
     pub fn new(
-        core: Core<DiskLayer, Responder<MetaResponse>>,
+        core: Core<DiskLayer, Asker>,
         file: StateFile,
         mut quorum: Quorum,
         trims: mpsc::Sender<DataCalls>,
@@ -348,12 +376,13 @@ impl Node {
         if let Some(link) = self.links.get_mut(&client) {
             link.notices = Some(notices);
         }
+        self.core.handle_calls_channel(client);
     }
 
-    pub(crate) fn call(&mut self, client: ClientId, call: Call, responder: Responder<Response>) {
+    pub(crate) fn call(&mut self, client: ClientId, call: Call, asker: Asker) {
         let now = self.now();
-        let responder = responder.timed(&self.counters.requests, call_label(&call.request));
-        self.core.handle_call(client, responder.cast(), call, &mut self.quorum, now);
+        let responder = asker.responder.timed(&self.counters.requests, call_label(&call.request));
+        self.core.handle_call(client, Asker { responder, ..asker }, call, &mut self.quorum, now);
         self.carry_out();
     }
 
@@ -384,7 +413,7 @@ impl Node {
         responder: Responder<Response>,
     ) {
         let now = self.now();
-        self.core.handle_access(client, responder.cast(), request, &mut self.quorum, now);
+        self.core.handle_access(client, Asker::of_call(responder), request, &mut self.quorum, now);
         self.carry_out();
     }
 
@@ -420,14 +449,6 @@ impl Node {
         self.core.handle_disconnected(client);
         self.backups.forget(client);
         self.links.remove(&client);
-    }
-
-    /// A client asks.
-    pub fn request(&mut self, client: ClientId, request: MetaRequest, responder: Responder<MetaResponse>) {
-        let now = self.now();
-        let responder = responder.timed(&self.counters.requests, request_label(&request));
-        self.core.handle_request(client, responder, request, &mut self.quorum, now);
-        self.carry_out();
     }
 
     /// Data servers answered [`DataCalls`], or did not.
@@ -485,11 +506,21 @@ impl Node {
         let deadline = self.core.next_deadline();
         while let Some(action) = self.core.poll_action() {
             match action {
-                Action::Answer { token, response } => token.cast().send(&response, Bytes::new()),
+                Action::Answer { token, response } => token.answer(response),
                 Action::Notice { client, notice } => self.notify(client, notice),
                 Action::Admit { number, response } => self.admit(number, response),
                 Action::AskDataServers(calls) => self.trim(calls),
-                Action::Output(output) => self.output(output),
+                Action::Push { client, push } => self.push(client, push),
+                Action::Close { client, why } => {
+                    if let Some(link) = self.links.get(&client) {
+                        link.connection.close(why);
+                    }
+                }
+                Action::Backup { client, token, at_least } => {
+                    self.backup(client, token.responder.cast(), at_least)
+                }
+                Action::BackupNext { client, token } => self.backups.next(client, token.responder.cast()),
+                Action::Fatal(why) => self.fail(why),
             }
         }
         if deadline.is_some_and(|ms| self.timer.is_none_or(|timer| ms < timer)) {
@@ -497,22 +528,6 @@ impl Node {
         }
         self.read_ahead.note_waiting(self.core.machine().work().waited());
         self.turn_began.take().into_iter().for_each(|began| self.longest_turn.note(began));
-    }
-
-    fn output(&mut self, output: Output<Responder<MetaResponse>>) {
-        match output {
-            Output::Reply { token, response } => token.send(&response, Bytes::new()),
-            Output::Push { client, push } => self.push(client, push),
-            Output::Close { client, why } => {
-                if let Some(link) = self.links.get(&client) {
-                    link.connection.close(why);
-                }
-            }
-            Output::Trim(trim) => self.trim(trim.into()),
-            Output::Backup { client, token, at_least } => self.backup(client, token, at_least),
-            Output::BackupNext { client, token } => self.backups.next(client, token),
-            Output::Fatal(why) => self.fail(why),
-        }
     }
 
     fn notify(&mut self, client: ClientId, notice: Notice) {

@@ -40,7 +40,7 @@ pub(crate) struct Rehearsal {
 }
 
 impl Rehearsal {
-    pub(crate) fn of_request(request: &MetaRequest) -> Option<Self> {
+    fn of_request(request: &MetaRequest) -> Option<Self> {
         let (MetaRequest::Read(op) | MetaRequest::ReadAt { op, .. }) = request else { return None };
         let is_about_files = !matches!(
             op,

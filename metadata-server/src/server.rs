@@ -17,12 +17,12 @@
 //! | [`trims`](crate::trims) | asks data servers; tells the core how it went |
 
 use crate::config::MetadataServerConfig;
-use crate::core::{Core, CoreConfig, DataCalls, Output};
+use crate::core::{Action, Core, CoreConfig, DataCalls};
 use crate::damage::{self, Damage};
 use crate::disk_layer::maintenance::Maintenance;
 use crate::disk_layer::{DiskLayer, OpenError, StateFile, StateSpace, set_aside};
 use crate::gateway::{self, Ports};
-use crate::node::{Node, NodeMachine};
+use crate::node::{Asker, Node, NodeMachine};
 use crate::quorum::storage::{random_bytes, stored_membership};
 use crate::quorum::{
     Driver, LogOptions, Quorum, QuorumConfig, Space, Storage, StorageOptions, can_lose_state,
@@ -268,7 +268,7 @@ impl MetadataServer {
         core.set_leases_max(config.leases_max);
         core.set_turn_rows(crate::core::TURN_ROWS_DEFAULT);
         core.set_version(Version::own());
-        if let Some(Output::Fatal(why)) = core.poll_output() {
+        if let Some(Action::Fatal(why)) = core.poll_action() {
             return Err(ServerError::Storage(why));
         }
         let mut settings = QuorumConfig::new(zab::PeerId(config.id.0), peers);
@@ -470,17 +470,22 @@ async fn serve(
             (channel_kind::META, _) => {
                 let (node, share) = (node.clone(), share.clone());
                 let handler = move |request: MetaRequest, _payload, responder| {
-                    let ask = move |node: &mut Node, request| node.request(id, request, responder);
-                    after_rehearsal(&node, &share, request, Rehearsal::of_request, ask);
+                    after_rehearsal(&node, &share, id, request.into(), Asker::of_request(responder));
                 };
                 channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
             }
             (channel_kind::CALLS, _) => {
                 let (node, share) = (node.clone(), share.clone());
                 node.borrow_mut().accepts_notices(id, notices.clone());
-                let handler = move |call: Call, _payload, responder| {
-                    let ask = move |node: &mut Node, call| node.call(id, call, responder);
-                    after_rehearsal(&node, &share, call, Rehearsal::of_call, ask);
+                let handler = move |call: Call, _payload, responder: Responder<protocol::call::Response>| {
+                    // The answers of a backup have payloads, and no wrapping.
+                    if let protocol::call::Request::Meta(MetaRequest::Backup | MetaRequest::BackupNext) =
+                        call.request
+                    {
+                        let refusal = protocol::meta::MetaError::Refused("backups are not calls".into());
+                        return responder.send(&Err(refusal), Bytes::new());
+                    }
+                    after_rehearsal(&node, &share, id, call, Asker::of_call(responder));
                 };
                 channels.push(spawn_local(serve_channel(channel, gate.clone(), handler)));
             }
@@ -514,20 +519,14 @@ async fn serve(
 }
 
 /// Hands a request in: at once, unless it is a read and the disk is cold.
-fn after_rehearsal<R: 'static>(
-    node: &Rc<RefCell<Node>>,
-    share: &Share,
-    request: R,
-    rehearsal: fn(&R) -> Option<Rehearsal>,
-    ask: impl FnOnce(&mut Node, R) + 'static,
-) {
+fn after_rehearsal(node: &Rc<RefCell<Node>>, share: &Share, client: u64, call: Call, asker: Asker) {
     let is_cold = node.borrow().read_ahead.is_cold();
-    let Some(rehearsal) = is_cold.then(|| rehearsal(&request)).flatten() else {
-        return ask(&mut node.borrow_mut(), request);
+    let Some(rehearsal) = is_cold.then(|| Rehearsal::of_call(&call)).flatten() else {
+        return node.borrow_mut().call(client, call, asker);
     };
     let (read_ahead, file, node) =
         (node.borrow().read_ahead.clone(), node.borrow().file().clone(), Rc::downgrade(node));
-    let then = move || _ = node.upgrade().map(|node| ask(&mut node.borrow_mut(), request));
+    let then = move || _ = node.upgrade().map(|node| node.borrow_mut().call(client, call, asker));
     read_ahead.rehearse(rehearsal, file, share.clone(), then);
 }
 

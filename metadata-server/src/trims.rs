@@ -42,8 +42,7 @@ pub async fn run(node: Rc<RefCell<Node>>, endpoint: Endpoint, mut waiting: mpsc:
     }
 }
 
-/// The channels of one connection. An older server would close it over the second, so that opens with its first call.
-type Client = Rc<(RpcClient<DataRequest, DataResponse>, OnceCell<RpcClient<DataCall, DataResponse>>)>;
+type Client = RpcClient<DataCall, DataResponse>;
 
 /// One handshake, which all callers await.
 type Attempt = Rc<tokio::sync::OnceCell<Result<Client, String>>>;
@@ -82,12 +81,7 @@ impl DataServers {
         call: DataCall,
     ) -> Result<DataReply, TrimFailed> {
         let asked = async {
-            let (plain, extensible) = &*self.client(server, address).await?;
-            let open = || RpcClient::new(plain.connection(), channel_kind::DATA_CALLS);
-            let answer = match call.versioning {
-                Some(_) => extensible.get_or_init(open).call(&call, Bytes::new()).await,
-                None => plain.call(&call.request, Bytes::new()).await,
-            };
+            let answer = self.client(server, address).await?.call(&call, Bytes::new()).await;
             answer.map_err(|error| error.to_string())
         };
         let silent = |why| TrimFailed::Silent(server, why);
@@ -101,7 +95,7 @@ impl DataServers {
         let is_usable = |attempt: &Attempt| {
             attempt
                 .get()
-                .is_none_or(|ended| ended.as_ref().is_ok_and(|client| !client.0.connection().is_closed()))
+                .is_none_or(|ended| ended.as_ref().is_ok_and(|client| !client.connection().is_closed()))
         };
         let known = self
             .clients
@@ -113,7 +107,7 @@ impl DataServers {
         let connect = async || {
             let expect = Expect::server(Role::Data, server.0);
             let connection = self.endpoint.connect(address, expect).await.map_err(|e| e.to_string())?;
-            Ok(Rc::new((RpcClient::new(&connection, channel_kind::DATA), OnceCell::new())))
+            Ok(RpcClient::new(&connection, channel_kind::DATA_CALLS))
         };
         attempt.get_or_init(connect).await.clone()
     }

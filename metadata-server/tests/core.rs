@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata_server::core::{Action, Broadcast, Core, CoreConfig, Now, Output};
+use metadata_server::core::{Action, Broadcast, Core, CoreConfig, Now};
 use metadata_server::quorum::PeerStatus;
 use metadata_server::state::key::{self, Key};
 use metadata_server::state::layers::View;
@@ -142,6 +142,8 @@ struct Rig {
     data_calls: Vec<metadata_server::core::DataCalls>,
     /// The numbers of sweeps that no snapshot has to do with.
     trims: Vec<u64>,
+    /// The tokens of plain requests, whose answers are unwrapped.
+    plain: std::collections::BTreeSet<u64>,
 }
 
 /// A client that is attached.
@@ -208,6 +210,7 @@ impl Rig {
             commits: Vec::new(),
             data_calls: Vec::new(),
             trims: Vec::new(),
+            plain: Default::default(),
         };
         rig.lead();
         rig.settle();
@@ -237,17 +240,26 @@ impl Rig {
     fn poll(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
-                Action::Output(Output::Reply { token, response }) => {
+                Action::Answer { token, response } if self.plain.remove(&token) => {
+                    let response = response.and_then(|reply| match reply {
+                        protocol::call::Reply::Meta(reply) | protocol::call::Reply::Changed(reply, _) => {
+                            Ok(reply)
+                        }
+                        protocol::call::Reply::Queued(_) => Err(MetaError::Busy),
+                        other => panic!("a request was answered by {other:?}"),
+                    });
                     assert!(self.answers.insert(token, response).is_none(), "answered twice");
                 }
                 Action::Answer { token, response } | Action::Admit { number: token, response } => {
                     assert!(self.responses.insert(token, response).is_none(), "answered twice");
                 }
-                Action::Output(Output::Push { client, push }) => self.pushed.push((client, push)),
+                Action::Push { client, push } => self.pushed.push((client, push)),
                 Action::Notice { client, notice } => self.notices.push((client, notice)),
-                Action::Output(Output::Trim(trim)) => self.trims.push(trim.number),
+                Action::AskDataServers(asked) if asked.calls.iter().all(|(.., call)| is_trim(call)) => {
+                    self.trims.push(asked.number)
+                }
                 Action::AskDataServers(calls) => self.data_calls.push(calls),
-                Action::Output(Output::Fatal(why)) => panic!("it stops: {why}"),
+                Action::Fatal(why) => panic!("it stops: {why}"),
                 _ => {}
             }
         }
@@ -307,7 +319,8 @@ impl Rig {
     fn ask(&mut self, connection: u64, request: MetaRequest) -> u64 {
         self.asked += 1;
         let now = self.now();
-        self.core.handle_request(connection, self.asked, request, &mut self.quorum, now);
+        self.plain.insert(self.asked);
+        self.core.handle_call(connection, self.asked, request.into(), &mut self.quorum, now);
         self.poll();
         self.asked
     }
@@ -659,4 +672,9 @@ fn a_transaction_that_changes_no_row_is_checkpointed() {
     rig.quorum.propose(txn.encode()).expect("it leads");
     rig.commit();
     assert!(rig.core.checkpoint().is_some());
+}
+
+/// Whether a call cuts or measures objects, and has nothing to do with snapshots.
+fn is_trim(call: &protocol::data_call::DataCall) -> bool {
+    call.versioning.is_none() && !matches!(call.request, protocol::data::DataRequest::Sync { .. })
 }

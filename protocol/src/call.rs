@@ -36,7 +36,6 @@ impl Call {
     pub fn qualified(self, qualifier: Option<Qualifier>) -> Self {
         Self { qualifier, ..self }
     }
-
 }
 
 impl From<Request> for Call {

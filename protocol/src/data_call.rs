@@ -55,7 +55,6 @@ pub enum Versioning {
     Synced(Option<u64>),
 }
 
-
 /// The source of a [`Versioning::Revert`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revert {
@@ -141,4 +140,3 @@ impl Findings {
         Self { stored, freed }
     }
 }
-

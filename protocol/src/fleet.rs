@@ -78,7 +78,6 @@ pub enum Request {
     Rooms,
 }
 
-
 /// A store that changes its machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Adoption {

@@ -30,7 +30,6 @@ pub enum Qualifier {
 }
 
 impl Qualifier {
-
     /// What it says apart from [`Self::Appended`].
     pub fn plain(self) -> Option<Self> {
         if let Self::Appended(at) = self { at.map(Self::Written) } else { Some(self) }

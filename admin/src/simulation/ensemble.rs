@@ -231,7 +231,7 @@ impl Ensemble {
                     Action::Answer { response, .. } | Action::Admit { response, .. } => {
                         answer = Some(response)
                     }
-                    Action::Output(Output::Fatal(why)) => panic!("the metadata server stops: {why}"),
+                    Action::Fatal(why) => panic!("the metadata server stops: {why}"),
                     _ => {}
                 }
             }
@@ -280,6 +280,7 @@ impl Ensemble {
     }
 
     pub(super) fn call(&mut self, connection: u64, request: Request) -> Response {
+        self.core.handle_calls_channel(connection);
         self.core.handle_call(connection, (), Call::from(request), &mut self.quorum, self.now);
         self.answer()
     }

@@ -159,13 +159,9 @@ impl DataClient {
         let trying = async {
             let link = self.servers.connect(route.key).await.map_err(|error| error.to_string())?;
             let is_live = !matches!(payload.versioning, Some(Versioning::At(_)));
-            let answer = match payload.versioning.and_then(|one| one.for_version(link.version())) {
-                None => link.channel(payload.channel).call(request, payload.bytes).await,
-                versioning => {
-                    let call = DataCall { request: request.clone(), form: payload.channel, versioning };
-                    Box::pin(link.calls().call(&call, payload.bytes)).await
-                }
-            };
+            let call =
+                DataCall { request: request.clone(), form: payload.channel, versioning: payload.versioning };
+            let answer = link.calls().call(&call, payload.bytes).await;
             if matches!(answer, Err(RpcError::Disconnected(_) | RpcError::Malformed(_))) {
                 self.servers.discard(route.key).await;
             }

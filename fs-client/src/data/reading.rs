@@ -402,7 +402,12 @@ impl DataClient {
                 connecting.await.ok()?.ok()?
             }
         };
-        let answer = link.channel(protocol::channel_kind::DATA).call(request, Bytes::new()).await;
+        let call = protocol::data_call::DataCall {
+            request: request.clone(),
+            form: protocol::channel_kind::DATA,
+            versioning: None,
+        };
+        let answer = link.calls().call(&call, Bytes::new()).await;
         if matches!(answer, Err(RpcError::Disconnected(_) | RpcError::Malformed(_))) {
             self.servers.discard(plan.member).await;
         }

@@ -23,8 +23,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the round-trip time is taken from the connections.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) type DataRpc = Rpc<DataRequest, DataResponse>;
-
 /// Which start of which server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ServerKey {
@@ -51,33 +49,19 @@ struct Slot(Mutex<Option<Rc<Link>>>);
 /// A connection. Callers hold it for as long as they wait for an answer.
 pub(super) struct Link {
     key: ServerKey,
-    plain: DataRpc,
-    /// Channels of other kinds, opened for their first request.
-    others: RefCell<BTreeMap<u8, DataRpc>>,
-    calls: OnceCell<Rpc<DataCall, DataResponse>>,
+    calls: Rpc<DataCall, DataResponse>,
     /// Since the last check for idleness.
     was_used: Cell<bool>,
 }
 
 impl Link {
-    /// The channel of this kind.
-    pub(super) fn channel(&self, kind: u8) -> DataRpc {
-        self.was_used.set(true);
-        if kind == channel_kind::DATA {
-            return self.plain.clone();
-        }
-        let mut others = self.others.borrow_mut();
-        others.entry(kind).or_insert_with(|| DataRpc::new(&self.plain.connection(), kind)).clone()
-    }
-
-    /// The channel of the extensible protocol.
     pub(super) fn calls(&self) -> &Rpc<DataCall, DataResponse> {
         self.was_used.set(true);
-        self.calls.get_or_init(|| Rpc::new(&self.plain.connection(), channel_kind::DATA_CALLS))
+        &self.calls
     }
 
     fn is_open_to(&self, key: ServerKey) -> bool {
-        self.key == key && !self.plain.connection().is_closed()
+        self.key == key && !self.calls.connection().is_closed()
     }
 }
 
@@ -94,7 +78,7 @@ async fn close_when_idle(slot: Weak<Slot>, link: Weak<Link>, idle_timeout: Durat
     if let Some(slot) = slot.upgrade() {
         let mut held = slot.0.lock().await;
         if let Some(idle) = held.take_if(|held| Rc::as_ptr(held) == link.as_ptr()) {
-            idle.plain.connection().close("it is idle");
+            idle.calls.connection().close("it is idle");
         }
     }
 }
@@ -115,7 +99,7 @@ impl Servers {
         if let Some((known, _)) = self.round_trip.get().filter(|(_, at)| at.elapsed() < ROUND_TRIP_INTERVAL) {
             return known;
         }
-        let of = |slot: &Rc<Slot>| Some(slot.0.try_lock().ok()?.as_ref()?.plain.connection().min_rtt());
+        let of = |slot: &Rc<Slot>| Some(slot.0.try_lock().ok()?.as_ref()?.calls.connection().min_rtt());
         let longest = self.slots.borrow().values().filter_map(of).max().unwrap_or_default();
         self.round_trip.set(Some((longest, Instant::now())));
         longest
@@ -129,7 +113,7 @@ impl Servers {
             if link.is_open_to(key) {
                 return Ok(link.clone());
             }
-            link.plain.connection().close("the data server was started anew");
+            link.calls.connection().close("the data server was started anew");
             *held = None;
         }
         let connecting = self.network.connect(key.address, Expect::server(Role::Data, key.id.0));
@@ -143,12 +127,9 @@ impl Servers {
         if self.unreachable.borrow_mut().remove(&key.id) {
             tracing::info!("data server {} is reachable again", key.id);
         }
-        let plain = DataRpc::new(&connection, channel_kind::DATA);
         let link = Rc::new(Link {
             key,
-            plain,
-            others: RefCell::default(),
-            calls: OnceCell::new(),
+            calls: Rpc::new(&connection, channel_kind::DATA_CALLS),
             was_used: Cell::new(true),
         });
         spawn_local(close_when_idle(Rc::downgrade(&slot), Rc::downgrade(&link), self.idle_timeout.get()));
@@ -188,7 +169,7 @@ mod tests {
                 incarnation: 1,
             });
             let in_use = servers.connect(busy).await.expect("it connects");
-            let unused = servers.connect(idle).await.expect("it connects").plain.connection();
+            let unused = servers.connect(idle).await.expect("it connects").calls.connection();
             while servers.connected(idle).is_some() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }

@@ -1,7 +1,7 @@
 //! Follows a request from step to step, and keeps it while it waits for a transaction, a quorum round or the next turn.
 
 use super::edge::{action_of, outgoing};
-use super::{Action, Core, Output, Turn};
+use super::{Action, Core, Turn};
 use crate::cluster::{self, access, machines};
 use crate::replica::{self, ClientId, Handover, Loan, Next, Pace, Then, Wait};
 use crate::state::Disk;
@@ -22,8 +22,6 @@ pub(super) enum Asker<T> {
         client: ClientId,
         /// What its driver knows the request by.
         token: T,
-        /// It came as a call.
-        is_call: bool,
     },
     /// A machine without a certificate, by the number that the driver gave its request.
     Joiner(u64),
@@ -47,7 +45,6 @@ pub(super) type Step = replica::Step<Resume>;
 /// Where a request goes on.
 pub(super) enum Resume {
     /// At the edge, as it was held when it arrived.
-    Request(Box<MetaRequest>),
     Call(Box<Call>),
     Access(Box<protocol::access::Request>),
     /// At the edge, as it has waited for the cluster to be formed.
@@ -73,14 +70,9 @@ impl<D: Disk, T> Core<D, T> {
 
     pub(super) fn respond(&mut self, asker: Asker<T>, response: Response) {
         match asker {
-            Asker::Client { client, token, is_call } => {
+            Asker::Client { client, token } => {
                 let response = response.and_then(|reply| outgoing(&mut self.replica, client, reply));
-                match response {
-                    _ if is_call => self.act(Action::Answer { token, response }),
-                    Ok(Reply::Meta(reply)) => self.reply(token, Ok(reply)),
-                    Err(error) => self.reply(token, Err(error)),
-                    Ok(other) => unreachable!("{other:?} answers a call only"),
-                }
+                self.act(Action::Answer { token, response });
             }
             Asker::Joiner(number) => self.act(Action::Admit { number, response }),
             Asker::Job => {}
@@ -88,7 +80,7 @@ impl<D: Disk, T> Core<D, T> {
     }
 
     pub(super) fn reply(&mut self, token: T, response: MetaResponse) {
-        self.act(Action::Output(Output::Reply { token, response }));
+        self.act(Action::Answer { token, response: response.map(Reply::Meta) });
     }
 }
 
@@ -187,17 +179,15 @@ impl<D: Disk, T> Turn<'_, D, T> {
     }
 
     fn hand_over(&mut self, asker: Asker<T>, handover: Handover) {
-        let output = match (handover, asker) {
+        let action = match (handover, asker) {
             (Handover::ReadAt(at_least, op), asker) => return self.read_when_there(asker, at_least, op),
-            (Handover::Backup(at_least), Asker::Client { client, token, .. }) => {
-                Output::Backup { client, token, at_least }
+            (Handover::Backup(at_least), Asker::Client { client, token }) => {
+                Action::Backup { client, token, at_least }
             }
-            (Handover::BackupNext, Asker::Client { client, token, .. }) => {
-                Output::BackupNext { client, token }
-            }
+            (Handover::BackupNext, Asker::Client { client, token }) => Action::BackupNext { client, token },
             (_, Asker::Joiner(_) | Asker::Job) => unreachable!("only a connection asks for a backup"),
         };
-        self.core.act(Action::Output(output));
+        self.core.act(action);
     }
 
     pub(super) fn finish(&mut self, asker: Asker<T>, response: MetaResponse) {
@@ -210,7 +200,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Step::Say(response) => response.map(Next::Reply),
             Step::Answer(reply) => Ok(Next::Answer(reply)),
             Step::Then(_, resume) => match resume {
-                Resume::Request(request) => self.begin(client, *request),
                 Resume::Call(call) => self.begin_call(client, *call),
                 Resume::Access(request) => self.cluster(|_, cx| access::begin_access(cx, client, *request)),
                 Resume::Formed(request) => self.route(client, *request),

@@ -6,14 +6,13 @@
 //!
 //! ```text
 //! handle_connected(client, identity, address)     handle_disconnected(client)
-//! handle_request(client, token, request)          answered by Output::Reply with the same token, exactly once
-//! handle_call(client, token, call)                answered by Action::Answer likewise
+//! handle_call(client, token, call)                answered by Action::Answer with the same token, exactly once
 //! handle_tick()                                   next_deadline() -> Option<u64>
 //! handle_applied(zxid, txn)                       \
 //! handle_lost_proposals()                          |  the quorum's callbacks, as in
 //! handle_role_changed(role)                        |  `quorum::StateMachine`
 //! handle_read_ready(number)                       /
-//! handle_trimmed(number, result)                  an Output::Trim was carried out, or not
+//! handle_trimmed(number, result)                  data servers have answered, or not
 //! checkpoint() checkpointed(disk) install(disk)   the state's bottom layer
 //! poll_action() -> Option<Action>                 until None after every other call
 //! ```
@@ -48,14 +47,13 @@ mod scheduler;
 
 pub use crate::replica::broadcast::{AtPeer, Broadcast};
 pub use crate::replica::budget::TURN_ROWS_DEFAULT;
-pub use crate::replica::outbox::{DataCalls, Trim, TrimFailed};
+pub use crate::replica::outbox::{DataCalls, TrimFailed};
 pub use crate::replica::{ClientId, CoreConfig, Now};
 pub use crate::tree::leases::LEASES_MAX_DEFAULT;
 pub use crate::tree::purge::UNDER_WAY_MAX;
 pub use crate::tree::znode::Overrun;
 
 pub(crate) use edge::calls::call_label;
-pub(crate) use edge::requests::request_label;
 
 use crate::cluster::half::ClusterHalf;
 use crate::cluster::settings;
@@ -81,17 +79,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use zab::{Role, Zxid};
 
-/// One thing to do. `T` is what the driver knows a request by.
+/// One thing to do. `T` is what the driver knows a call by.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "short-lived, and boxing the common answers would cost more")]
-pub enum Output<T> {
-    /// Answer the request that came with `token`.
-    Reply {
-        /// As it was handed in.
-        token: T,
-        /// The answer.
-        response: MetaResponse,
-    },
+pub enum Action<T> {
     /// Tell a client something that it did not ask for. One that does not read is to be disconnected: it catches up
     /// when it comes back.
     Push {
@@ -107,8 +98,6 @@ pub enum Output<T> {
         /// Why, for people.
         why: &'static str,
     },
-    /// Ask data servers to cut or measure objects, and report by [`Core::handle_trimmed`].
-    Trim(Trim),
     /// Begin a backup for a client: of a checkpoint that is at least at this revision.
     Backup {
         /// For whom.
@@ -127,14 +116,6 @@ pub enum Output<T> {
     },
     /// The state or the log is not what it must be: this server stops. Comes once; nothing is decided afterwards.
     Fatal(String),
-}
-
-/// One thing to do, for a driver that also hands in [`Call`]s.
-#[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "short-lived, and boxing the common answers would cost more")]
-pub enum Action<T> {
-    /// Anything that does not concern calls.
-    Output(Output<T>),
     /// Answer the call that came with `token`.
     Answer {
         /// As it was handed in.
@@ -142,7 +123,7 @@ pub enum Action<T> {
         /// The answer.
         response: Response,
     },
-    /// As [`Output::Push`], to a connection that makes calls.
+    /// As [`Self::Push`], to a connection that makes calls.
     Notice {
         /// To whom.
         client: ClientId,
@@ -156,7 +137,7 @@ pub enum Action<T> {
         /// The answer.
         response: Response,
     },
-    /// As [`Output::Trim`], with calls that have to do with snapshots.
+    /// Ask data servers to cut, measure, sync or prune objects, and report by [`Core::handle_trimmed`].
     AskDataServers(DataCalls),
 }
 
@@ -228,17 +209,6 @@ impl<D: Disk, T> Core<D, T> {
             self.fail(error.to_string());
         }
         self.outputs.pop_front().or_else(|| self.replica.poll_message().map(action_of))
-    }
-
-    /// The next thing to do, for a driver that never calls [`handle_call`](Self::handle_call), and so has no snapshots.
-    pub fn poll_output(&mut self) -> Option<Output<T>> {
-        std::iter::from_fn(|| self.poll_action()).find_map(|action| match action {
-            Action::Output(output) => Some(output),
-            Action::Answer { .. }
-            | Action::Notice { .. }
-            | Action::Admit { .. }
-            | Action::AskDataServers(_) => None,
-        })
     }
 
     /// When [`handle_tick`](Self::handle_tick) is due, in [`Now::ms`]; `None` while there is nothing to wait for.
@@ -328,28 +298,14 @@ impl<D: Disk, T> Core<D, T> {
         }
     }
 
-    /// A client asks. Requests of one connection are to be handed in in the order in which they were sent.
-    pub fn handle_request(
-        &mut self,
-        client: ClientId,
-        token: T,
-        request: MetaRequest,
-        quorum: &mut impl Broadcast,
-        now: Now,
-    ) {
-        let asker = Asker::Client { client, token, is_call: false };
-        if self.replica.is_failed() {
-            return self.turn(quorum, now).refuse(asker);
+    /// The connection has opened the channel of calls. From now on a client gets pushes as notices, and may be queued.
+    pub fn handle_calls_channel(&mut self, client: ClientId) {
+        if let Some(client) = self.replica.clients.get_mut(&client) {
+            client.makes_calls = client.peer.role != protocol::identity::Role::Data;
         }
-        if self.holds_requests() && !edge::is_urgent(&request) {
-            return self.held.push_back((asker, Resume::Request(Box::new(request)).into()));
-        }
-        let mut turn = self.turn(quorum, now);
-        let next = turn.begin(client, request);
-        turn.go_on(asker, next);
     }
 
-    /// As [`handle_request`](Self::handle_request), for a call. From now on a client's connection gets pushes as notices.
+    /// A client asks. Calls of one connection are to be handed in in the order in which they were sent.
     pub fn handle_call(
         &mut self,
         client: ClientId,
@@ -358,14 +314,11 @@ impl<D: Disk, T> Core<D, T> {
         quorum: &mut impl Broadcast,
         now: Now,
     ) {
-        let asker = Asker::Client { client, token, is_call: true };
+        let asker = Asker::Client { client, token };
         if self.replica.is_failed() {
             return self.turn(quorum, now).refuse(asker);
         }
-        if let Some(client) = self.replica.clients.get_mut(&client) {
-            client.makes_calls = client.peer.role != protocol::identity::Role::Data;
-        }
-        if self.holds_requests() && !edge::is_urgent_call(&call) {
+        if self.holds_requests() && !edge::is_urgent(&call) {
             return self.held.push_back((asker, Resume::Call(Box::new(call)).into()));
         }
         let mut turn = self.turn(quorum, now);
@@ -386,7 +339,7 @@ impl<D: Disk, T> Core<D, T> {
         self.replica.renew_budget();
     }
 
-    /// Data servers have answered an [`Output::Trim`], or have not.
+    /// Data servers have answered an [`Action::AskDataServers`], or have not.
     pub fn handle_trimmed(
         &mut self,
         number: u64,

@@ -25,7 +25,7 @@ impl<D: Disk, T> Core<D, T> {
         quorum: &mut impl Broadcast,
         now: Now,
     ) {
-        let asker = Asker::Client { client, token, is_call: true };
+        let asker = Asker::Client { client, token };
         self.turn(quorum, now).resume_request(asker, Resume::Access(Box::new(request)).into());
     }
 

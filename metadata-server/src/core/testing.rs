@@ -16,7 +16,7 @@ impl<D: Disk> Core<D, ()> {
     ) {
         let mut turn = self.turn(quorum, now);
         let next = turn.tree(|_, cx| serve(cx));
-        turn.go_on(Asker::Client { client, token: (), is_call: true }, next);
+        turn.go_on(Asker::Client { client, token: () }, next);
     }
 
     pub(crate) fn add_busy_job(&mut self, name: &'static str, step: fn(&mut Features, &mut Context<'_>)) {

@@ -13,31 +13,16 @@ use std::net::SocketAddr;
 /// Whom to ask what.
 pub(crate) type Requests = Vec<(DataServerId, SocketAddr, DataRequest)>;
 
-/// Requests to data servers about one inode's objects. All of them have to succeed.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Trim {
-    /// To be handed back.
-    pub number: u64,
-    /// Whom to ask what. The answers are handed back in the same order.
-    pub requests: Requests,
-}
-
 /// As [`Requests`], of the extensible protocol.
 pub(crate) type Calls = Vec<(DataServerId, SocketAddr, DataCall)>;
 
-/// As a [`Trim`], of the extensible protocol.
+/// Calls to data servers about one inode's objects. All of them have to succeed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DataCalls {
     /// To be handed back.
     pub number: u64,
     /// Whom to ask what. The answers are handed back in the same order.
     pub calls: Vec<(DataServerId, SocketAddr, DataCall)>,
-}
-
-impl From<Trim> for DataCalls {
-    fn from(Trim { number, requests }: Trim) -> Self {
-        Self { number, calls: refined(requests, None) }
-    }
 }
 
 pub(crate) fn refined(requests: Requests, versioning: Option<&Versioning>) -> Calls {
@@ -64,7 +49,6 @@ pub(crate) enum Message {
     Push { client: ClientId, push: Push },
     Notice { client: ClientId, notice: Notice },
     Close { client: ClientId, why: &'static str },
-    Trim(Trim),
     AskDataServers(DataCalls),
     Fatal(String),
 }
@@ -90,13 +74,6 @@ impl<D: Disk + ?Sized> Replica<D> {
     pub(crate) fn ask_data_servers(&mut self, calls: Calls) -> u64 {
         self.data_calls += 1;
         self.send(Message::AskDataServers(DataCalls { number: self.data_calls, calls }));
-        self.data_calls
-    }
-
-    /// Sends requests that need no versioning. Returns the number that their result will have.
-    pub(crate) fn trim(&mut self, requests: Requests) -> u64 {
-        self.data_calls += 1;
-        self.send(Message::Trim(Trim { number: self.data_calls, requests }));
         self.data_calls
     }
 }

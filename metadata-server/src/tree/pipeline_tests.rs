@@ -116,6 +116,7 @@ impl Leader {
     }
 
     fn call(&mut self, client: ClientId, request: Request) {
+        self.core.handle_calls_channel(client);
         self.core.handle_call(client, (), request.into(), &mut self.quorum, at(0));
         self.settle().expect("an answer").expect("it succeeds");
     }
@@ -209,6 +210,7 @@ fn an_operation_spends_the_budget_of_later_requests() {
     let mut leader = Leader::new();
     leader.core.set_turn_rows(leader.core.work() + 1);
     assert_eq!(leader.lengthen(WRITER, 1, None, 5), DONE);
+    leader.core.handle_calls_channel(HOLDER);
     leader.core.handle_call(HOLDER, (), Request::Settings.into(), &mut leader.quorum, at(0));
     assert_eq!(leader.settle(), None, "it is held");
     leader.core.handle_tick(&mut leader.quorum, at(0));

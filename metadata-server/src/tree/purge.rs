@@ -177,7 +177,10 @@ impl Purger {
                     self.under_way.insert(number, item);
                 }
                 Ok((requests, None)) => {
-                    self.under_way.insert(cx.replica.trim(requests), item);
+                    self.under_way.insert(
+                        cx.replica.ask_data_servers(crate::replica::outbox::refined(requests, None)),
+                        item,
+                    );
                 }
                 Err(why) => {
                     tracing::debug!("objects of inode {} come later: {why}", item.inode());

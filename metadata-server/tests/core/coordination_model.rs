@@ -76,6 +76,7 @@ impl World {
             let (is_committed, rig) = (self.below(2) == 0, &mut self.rig);
             rig.asked += 1;
             let (call, now) = (Call::new(request.clone(), None), rig.now());
+            rig.core.handle_calls_channel(self.clients[client].0.connection);
             rig.core.handle_call(self.clients[client].0.connection, rig.asked, call, &mut rig.quorum, now);
             if is_committed {
                 rig.commit();

@@ -12,6 +12,7 @@ impl Rig {
     pub(super) fn call(&mut self, owner: Owner, request: Request, ticket: Option<QueueTicket>) -> Response {
         self.asked += 1;
         let (token, now) = (self.asked, self.now());
+        self.core.handle_calls_channel(owner.connection);
         self.core.handle_call(owner.connection, token, Call::new(request, ticket), &mut self.quorum, now);
         self.poll();
         self.settle();

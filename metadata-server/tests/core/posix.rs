@@ -77,6 +77,7 @@ impl Rig {
     fn called(&mut self, owner: Owner, call: Call) -> MetaResponse {
         (self.asked, self.sequence) = (self.asked + 1, self.sequence + 1);
         let (token, now) = (self.asked, self.now());
+        self.core.handle_calls_channel(owner.connection);
         self.core.handle_call(owner.connection, token, call, &mut self.quorum, now);
         self.poll();
         self.settle();

@@ -1,7 +1,7 @@
 //! A core with a quorum that the run controls, and the trace of all that the core does.
 
 use bytes::Bytes;
-use metadata_server::core::{Action, Broadcast, Core, CoreConfig, Now, Output};
+use metadata_server::core::{Action, Broadcast, Core, CoreConfig, Now};
 use metadata_server::quorum::PeerStatus;
 use metadata_server::state::key::Key;
 use protocol::call::Reply;
@@ -125,13 +125,7 @@ impl Leader {
         self.trace += &std::mem::take(&mut self.quorum.trace);
         while let Some(action) = self.core.poll_action() {
             self.trace += &format!("{action:?}");
-            let action = match action {
-                Action::Output(Output::Fatal(why)) => panic!("the server stops: {why}"),
-                Action::Output(Output::Reply { token, response }) => {
-                    Action::Answer { token, response: response.map(Reply::Meta) }
-                }
-                action => action,
-            };
+            assert!(!matches!(action, Action::Fatal(_)), "the server stops: {action:?}");
             if let Action::Answer { token, response } = &action {
                 let kind = &self.kinds[*token as usize];
                 self.trace +=

@@ -2,7 +2,7 @@
 
 use super::dice::Dice;
 use super::leader::{Leader, version};
-use metadata_server::core::{Action, DataCalls, Output, TrimFailed};
+use metadata_server::core::{Action, DataCalls, TrimFailed};
 use metadata_server::state::key;
 use metadata_server::state::layers::View;
 use metadata_server::state::record::Inode;
@@ -270,9 +270,11 @@ impl Run {
         let token = self.leader.token(&std::mem::take(&mut self.dice.variants));
         let Some(client) = self.connection(peer) else { return };
         self.sent.insert(token, (peer, call.clone()));
-        self.leader.handle(|core, quorum, now| match call.request {
-            Request::Meta(request) if is_plain => core.handle_request(client, token, request, quorum, now),
-            _ => core.handle_call(client, token, call, quorum, now),
+        self.leader.handle(|core, quorum, now| {
+            if !is_plain || !matches!(call.request, Request::Meta(_)) {
+                core.handle_calls_channel(client);
+            }
+            core.handle_call(client, token, call, quorum, now);
         });
     }
 
@@ -372,10 +374,9 @@ impl Run {
         self.leader.advance();
         for action in std::mem::take(&mut self.leader.actions) {
             match action {
-                Action::Output(Output::Close { client, .. }) => self.disconnect(client),
-                Action::Output(Output::Push { client, push }) => self.heed(client, Notice::Meta(push)),
+                Action::Close { client, .. } => self.disconnect(client),
+                Action::Push { client, push } => self.heed(client, Notice::Meta(push)),
                 Action::Notice { client, notice } => self.heed(client, notice),
-                Action::Output(Output::Trim(trim)) => self.answer_data_calls(&trim.into()),
                 Action::AskDataServers(calls) => self.answer_data_calls(&calls),
                 Action::Answer { token, response } => self.take_response(token, response),
                 _ => {}

@@ -65,7 +65,6 @@ pub enum Request {
     Rotation(rotation::Request),
 }
 
-
 /// The result of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {

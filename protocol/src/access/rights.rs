@@ -110,9 +110,7 @@ impl Rights {
                 WriteMode::Shared | WriteMode::Exclusive => row(Clients, Writes, Guarded),
             },
             Request::ConditionalWrite { op, .. } => row(Clients, effect_of(op), Guarded),
-            Request::ExtendedBatch { .. } | Request::BatchWithTail { .. } => {
-                row(Clients, Writes, Guarded)
-            }
+            Request::ExtendedBatch { .. } | Request::BatchWithTail { .. } => row(Clients, Writes, Guarded),
             Request::ChangeZnodes { .. } => row(Clients, Writes, Superuser),
             Request::ReadZnode(_) | Request::ZnodeEvents(_) | Request::Export(export::Step::Show) => {
                 row(Clients, Reads, Superuser)

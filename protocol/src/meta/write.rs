@@ -197,7 +197,6 @@ pub enum WriteOp {
     },
 }
 
-
 /// What `Create` makes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewNode {

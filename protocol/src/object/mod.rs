@@ -331,7 +331,6 @@ pub enum Read {
     Committed(CommittedRead),
 }
 
-
 /// The reads that anonymous callers can make.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PublicRead {

@@ -172,7 +172,6 @@ pub enum Request {
     Locate { parent: InodeId, name: EntryName },
 }
 
-
 /// A part of a list. It may be empty although more follows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page<T, C> {

@@ -92,7 +92,7 @@ impl Connection {
         probing: Option<(Duration, probe::Pace)>,
         (refusals, trust): (Arc<Refusals>, Arc<trust::TrustWatch>),
     ) -> Connection {
-let (peer_trust, speaks_first) = (trust::Told::default(), version.is_some());
+        let (peer_trust, speaks_first) = (trust::Told::default(), version.is_some());
         let closer = Closer { quic: quic.clone(), peer: peer.to_string(), why: Arc::default(), refusals };
         let (sender, channels) = mpsc::channel(CHANNELS_WAITING_MAX);
         let version = Arc::new(version.map_or_else(OnceLock::new, OnceLock::from));

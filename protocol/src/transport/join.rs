@@ -140,7 +140,40 @@ impl Desk {
                 identity.me().cluster
             ))
         } else {
-            (version != GREETING).then(|| format!("this server takes joins of version {GREETING}, and the joining machine uses {version}"))
+            (version != GREETING).then(|| {
+                format!(
+                    "this server takes joins of version {GREETING}, and the joining machine uses {version}"
+                )
+            })
+        };
+        if let Some(why) = refusal {
+            refusals.record(address, &why);
+            return write(stream, &Greeting::Err(why)).await;
+        }
+        write(stream, &Greeting::Ok(trust.pem().to_owned())).await?;
+        let (stream, mut request) = quic.accept_bi().await.map_err(text)?;
+        let (reply, answer) = oneshot::channel();
+        let bytes = request.read_to_end(MESSAGE_BYTES_MAX).await.map_err(text)?;
+        let (request, rest) = postcard::take_from_bytes(&bytes).map_err(text)?;
+        let certificates: Vec<Vec<u8>> =
+            if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).map_err(text)? };
+        if let Err(why) = check_issuer(identity, &request, &certificates) {
+            refusals.record(address, &why);
+            return write(stream, &JoinResponse::Err(MetaError::Refused(why))).await;
+        }
+        let call = JoinCall { request, certificates, address, reply };
+        self.calls.get().ok_or("joining is off")?.send(call).await.map_err(text)?;
+        write(stream, &answer.await.map_err(text)?).await
+    }
+}
+
+fn check_issuer(identity: &Identity, request: &JoinRequest, certificates: &[Vec<u8>]) -> Result<(), String> {
+    if certificates.len() > DISKS_MAX + Role::ALL.len() {
+        return Err("no machine has so many certificates".into());
+    }
+    let is_own = |der: &Vec<u8>| match request.has_keys() {
+        true => PeerIdentity::from_certificate(der).is_ok_and(|peer| peer.cluster == identity.me().cluster),
+        false => identity.trust().has_issued(der),
     };
     let foreign = "this machine's certificates are not from this cluster; 'zabfs leave --force' lets it join another cluster";
     if certificates.iter().all(is_own) { Ok(()) } else { Err(foreign.into()) }

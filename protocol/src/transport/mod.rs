@@ -58,7 +58,6 @@ pub use workers::{NETWORK_THREADS_MAX, set_network_threads};
 use crate::frame::FrameError;
 use crate::identity::IdentityError;
 
-
 /// The name that TLS negotiates: of the frames, the welcome and a channel's first frame, which all versions share, so that
 /// a peer without a common version gets an error message.
 pub const ALPN: &[u8] = b"zabfs/1";

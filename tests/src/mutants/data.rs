@@ -401,12 +401,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[Core],
         "a server gets a primary lease for the map before its replacement",
     ),
-    mutant(
-        "failover-before-the-upgrade",
-        "data 7.4 failover",
-        &[Core],
-        "the leader counts on primary leases that older servers do not keep to",
-    ),
     mutant("resignation-forgotten", "data 7.4", GROUPS, "a primary that cannot lead keeps the group"),
     mutant(
         "replaced-primary-answers-nobody",

@@ -178,7 +178,7 @@ impl World {
                 &Default::default(),
                 SocketAddr::from(([127, 0, 0, 1], 41_000)),
             );
-            core.handle_request(connection, (connection, 0), request, &mut quorum, moment.now);
+            core.handle_call(connection, (connection, 0, true), request.into(), &mut quorum, moment.now);
             core.handle_disconnected(connection);
         })
     }

@@ -45,7 +45,14 @@ impl Console {
         if !world.servers[&self.leader].is_paused {
             world.step(self.leader, |running, moment| {
                 let (core, mut quorum) = running.split(moment.tick);
-                core.handle_call(connection, (connection, 0), Call::from(request), &mut quorum, moment.now);
+                core.handle_calls_channel(connection);
+                core.handle_call(
+                    connection,
+                    (connection, 0, false),
+                    Call::from(request),
+                    &mut quorum,
+                    moment.now,
+                );
             })?;
         }
         while world.awaited.1.is_none() && world.time < end {

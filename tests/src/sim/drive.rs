@@ -2,7 +2,7 @@
 //! The counterpart of `metadata-server/src/quorum/driver` and `node.rs`.
 
 use bytes::Bytes;
-use metadata_server::core::{Action, Output as CoreOutput};
+use metadata_server::core::Action;
 use metadata_server::quorum::stream::DiskOperation;
 use metadata_server::state::key;
 use metadata_server::state::txn::Txn as StateTxn;
@@ -429,16 +429,23 @@ impl World {
 
     fn carry_out_action(&mut self, id: PeerId, action: Action<Token>) -> Result<(), String> {
         match action {
-            Action::Output(output) => return self.carry_out_core(id, output),
-            Action::Answer { token: (connection, _), response } if connection > ADMINISTRATORS => {
+            Action::Answer { token: (connection, call, true), response } => {
+                let response = match response {
+                    Ok(Reply::Meta(reply)) => Ok(reply),
+                    Ok(other) => return Err(format!("{id} answers a plain request with {other:?}")),
+                    Err(error) => Err(error),
+                };
+                self.answer_plainly(connection, call, response);
+            }
+            Action::Answer { token: (connection, _, _), response } if connection > ADMINISTRATORS => {
                 if connection == self.awaited.0 {
                     self.awaited.1 = Some(response);
                 }
             }
-            Action::Answer { token: (connection, _), response: Ok(Reply::NotReinstated(asked)) } => {
+            Action::Answer { token: (connection, _, _), response: Ok(Reply::NotReinstated(asked)) } => {
                 self.refuse_reinstatement(connection, asked);
             }
-            Action::Answer { token: (connection, call @ 1..), response }
+            Action::Answer { token: (connection, call @ 1.., _), response }
                 if self.links.values().any(|link| *link == connection) =>
             {
                 self.send_to_actor(
@@ -446,7 +453,7 @@ impl World {
                     Happening::Compared { connection, call, response: Box::new(response) },
                 );
             }
-            Action::Answer { token: (connection, call), response } => {
+            Action::Answer { token: (connection, call, _), response } => {
                 self.log(|| format!("{id} answers call {call} over {connection}: {response:?}"));
                 let renews_leases = matches!(response, Ok(Reply::Renewed(_)));
                 self.send_to_mount(connection, Inbound::answer(call, &response, renews_leases));
@@ -459,37 +466,32 @@ impl World {
                 self.send_to_mount(client, Inbound::push(channel_kind::NOTICES, &notice));
             }
             Action::AskDataServers(calls) => return self.trim(id, calls),
-            _ => return Err(format!("{id} asks for an action that the simulation does not know")),
+            Action::Push { client, push } if self.is_mount_link(client) => {
+                self.send_to_mount(client, Inbound::push(channel_kind::PUSH, &push));
+            }
+            Action::Push { client, push } => {
+                self.send_to_actor(client, Happening::Pushed { connection: client, push });
+            }
+            Action::Close { client, .. } => self.break_connection(client),
+            Action::Fatal(why) => return Err(format!("{id} stops: {why}")),
+            Action::Backup { .. } | Action::BackupNext { .. } | Action::Admit { .. } => {
+                return Err("nobody makes backups or joins here".to_owned());
+            }
         }
         Ok(())
     }
 
-    fn carry_out_core(&mut self, id: PeerId, output: CoreOutput<Token>) -> Result<(), String> {
-        match output {
-            CoreOutput::Reply { token: (connection, _), response } if connection > ADMINISTRATORS => {
-                self.administrator_answered(&response);
-            }
-            CoreOutput::Reply { token: (connection, call), response } if self.is_mount_link(connection) => {
-                self.send_to_mount(connection, Inbound::answer(call, &response, false));
-            }
-            CoreOutput::Push { client, push } if self.is_mount_link(client) => {
-                self.send_to_mount(client, Inbound::push(channel_kind::PUSH, &push));
-            }
-            CoreOutput::Reply { token: (connection, call), response } => {
-                let response = Box::new(response);
-                self.send_to_actor(connection, Happening::Response { connection, call, response });
-            }
-            CoreOutput::Push { client, push } => {
-                self.send_to_actor(client, Happening::Pushed { connection: client, push });
-            }
-            CoreOutput::Close { client, .. } => self.break_connection(client),
-            CoreOutput::Trim(trim) => return self.trim(id, trim.into()),
-            CoreOutput::Backup { .. } | CoreOutput::BackupNext { .. } => {
-                return Err("nobody makes backups here".to_owned());
-            }
-            CoreOutput::Fatal(why) => return Err(format!("{id} stops: {why}")),
+    fn answer_plainly(&mut self, connection: u64, call: u64, response: protocol::meta::MetaResponse) {
+        if connection > ADMINISTRATORS {
+            self.administrator_answered(&response);
+        } else if self.is_mount_link(connection) {
+            self.send_to_mount(connection, Inbound::answer(call, &response, false));
+        } else {
+            self.send_to_actor(
+                connection,
+                Happening::Response { connection, call, response: Box::new(response) },
+            );
         }
-        Ok(())
     }
 }
 

@@ -111,8 +111,8 @@ pub(crate) struct Moment {
     pub(crate) now: Now,
 }
 
-/// What a request is known by: connection and number of the call on it.
-pub(crate) type Token = (u64, u64);
+/// A connection, the number of a call on it, and whether that came as a plain request.
+pub(crate) type Token = (u64, u64, bool);
 
 /// A process.
 pub(crate) struct Running {

@@ -589,19 +589,21 @@ impl World {
         if self.shape.has_snapshots && mounts::is_mount(actor) {
             identity.role = CertificateRole::Admin;
         }
-        let token: Token = (connection, call);
+        let token: Token = (connection, call, matches!(request, Asked::Plain(_)));
         self.step(server, |running, moment| {
             let (core, mut quorum) = running.split(moment.tick);
             if known.is_none() {
                 let address = SocketAddr::from(([127, 0, 0, 1], 40_000));
                 core.handle_connected(connection, Arc::new(identity), &Default::default(), address);
             }
-            match request {
-                Asked::Plain(request) => {
-                    core.handle_request(connection, token, request, &mut quorum, moment.now)
+            let call = match request {
+                Asked::Plain(request) => request.into(),
+                Asked::Call(call) => {
+                    core.handle_calls_channel(connection);
+                    call
                 }
-                Asked::Call(call) => core.handle_call(connection, token, call, &mut quorum, moment.now),
-            }
+            };
+            core.handle_call(connection, token, call, &mut quorum, moment.now);
         })
     }
 

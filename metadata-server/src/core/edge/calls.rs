@@ -39,9 +39,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
     /// A call that has just arrived.
     pub(in crate::core) fn begin_call(&mut self, client: ClientId, call: Call) -> Flow {
         let request = match call.request {
-            Request::Meta(MetaRequest::ReadAt { .. } | MetaRequest::Backup | MetaRequest::BackupNext) => {
-                return Err(MetaError::Refused("backups and reads at a revision are not calls".into()));
-            }
             Request::Meta(request) if !matches!(request, MetaRequest::Write { .. }) => {
                 return self.begin(client, request);
             }
@@ -73,7 +70,10 @@ impl<D: Disk, T> Turn<'_, D, T> {
         let numbered = |sequence, low_water| Numbered { client, sequence, low_water, waiting };
         match request {
             Request::Meta(MetaRequest::Write { sequence, low_water, op }) => {
-                self.change_file(numbered(sequence, low_water), &op, manner, &[])
+                let is_plain =
+                    self.core.replica.clients.get(&client).is_some_and(|client| !client.makes_calls);
+                let waiting = if is_plain { Waiting::Refused } else { waiting };
+                self.change_file(Numbered { waiting, ..numbered(sequence, low_water) }, &op, manner, &[])
             }
             Request::Meta(request) => self.route(client, request),
             Request::ConditionalWrite { sequence, low_water, op, preconditions } => {

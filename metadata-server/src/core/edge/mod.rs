@@ -10,7 +10,7 @@ pub(super) mod calls;
 pub(super) mod requests;
 mod rights;
 
-use super::{Action, Output};
+use super::Action;
 use crate::replica::{AnyReplica, ClientId, Message};
 use crate::tree::guard;
 use protocol::call::{Call, Reply, Request, Response};
@@ -18,17 +18,12 @@ use protocol::lease::WriteMode;
 use protocol::meta::MetaRequest;
 
 /// Whether it is cheap, keeps a session alive or finds the leader, and changes nothing that a preparation reads.
-pub(super) fn is_urgent(request: &MetaRequest) -> bool {
-    matches!(
-        request,
-        MetaRequest::Heartbeat { .. } | MetaRequest::DataHeartbeat(_) | MetaRequest::MetadataServers
-    )
-}
-
-/// Likewise.
-pub(super) fn is_urgent_call(call: &Call) -> bool {
+pub(super) fn is_urgent(call: &Call) -> bool {
     match &call.request {
-        Request::Meta(request) => is_urgent(request),
+        Request::Meta(request) => matches!(
+            request,
+            MetaRequest::Heartbeat { .. } | MetaRequest::DataHeartbeat(_) | MetaRequest::MetadataServers
+        ),
         request => matches!(
             request,
             Request::Renew { .. } | Request::RenewPrimaryLease | Request::Report(_) | Request::History(_)
@@ -49,11 +44,10 @@ pub(super) fn outgoing(replica: &mut AnyReplica<'_>, client: ClientId, reply: Re
 
 pub(super) fn action_of<T>(message: Message) -> Action<T> {
     match message {
-        Message::Push { client, push } => Action::Output(Output::Push { client, push }),
+        Message::Push { client, push } => Action::Push { client, push },
         Message::Notice { client, notice } => Action::Notice { client, notice },
-        Message::Close { client, why } => Action::Output(Output::Close { client, why }),
-        Message::Trim(trim) => Action::Output(Output::Trim(trim)),
+        Message::Close { client, why } => Action::Close { client, why },
         Message::AskDataServers(calls) => Action::AskDataServers(calls),
-        Message::Fatal(why) => Action::Output(Output::Fatal(why)),
+        Message::Fatal(why) => Action::Fatal(why),
     }
 }

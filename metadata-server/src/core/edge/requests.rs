@@ -47,10 +47,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             MetaRequest::CloseSession => self.tree(|_, cx| sessions::close(cx, client)),
             MetaRequest::Read(op) => self.tree(|_, cx| pipeline::read(cx, client, op)),
             MetaRequest::ReadAt { at_least, op } => self.read_at(at_least, op),
-            MetaRequest::Write { sequence, low_water, op } => {
-                let numbered = Numbered { client, sequence, low_water, waiting: Waiting::Refused };
-                self.change_file(numbered, &op, (None, None), &[])
-            }
+            MetaRequest::Write { .. } => unreachable!("a write is routed as a call"),
             MetaRequest::OpenFile { inode, handle } => {
                 let session = self.core.replica.session(client)?;
                 self.tree(|_, cx| pipeline::read(cx, client, OpenFile { session, inode, handle }))
@@ -122,7 +119,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
 }
 
 /// The value of the metrics label `operation`.
-pub(crate) fn request_label(request: &MetaRequest) -> &'static str {
+pub(super) fn request_label(request: &MetaRequest) -> &'static str {
     match request {
         MetaRequest::Read(op) | MetaRequest::ReadAt { op, .. } => read_label(op),
         MetaRequest::Write { op, .. } => write_label(op),

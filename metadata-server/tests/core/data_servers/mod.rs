@@ -92,6 +92,7 @@ impl Farm {
     fn send(&mut self, connection: u64, request: Request) -> u64 {
         self.rig.asked += 1;
         let now = self.rig.now();
+        self.rig.core.handle_calls_channel(connection);
         self.rig.core.handle_call(connection, self.rig.asked, Call::from(request), &mut self.rig.quorum, now);
         self.rig.poll();
         self.rig.asked

@@ -47,7 +47,7 @@ fn an_older_server_takes_no_part_in_an_upgraded_cluster() {
     );
     farm.rig.core.set_version(Version::up_to(OLDEST));
     assert!(
-        matches!(farm.rig.core.poll_output(), Some(Output::Fatal(why)) if why.contains("install a newer zabfs"))
+        matches!(farm.rig.core.poll_action(), Some(Action::Fatal(why)) if why.contains("install a newer zabfs"))
     );
 }
 
