@@ -49,12 +49,6 @@ enum Command {
     CheckDisk(disk_check::Arguments),
     /// Replace outdated servers one at a time, and retire outdated mounters
     Updater(updater::Arguments),
-    /// Switch the servers of an earlier chart from rolling updates to the updater
-    HandOver {
-        /// Their StatefulSet
-        #[arg(long, value_name = "NAME")]
-        servers: String,
-    },
 }
 
 fn main() -> ExitCode {
@@ -80,7 +74,6 @@ fn run(command: Command) -> anyhow::Result<()> {
             Command::Setup(arguments) => setup::run(arguments).await,
             Command::CheckDisk(arguments) => disk_check::run(arguments).await,
             Command::Updater(arguments) => updater::run(arguments).await,
-            Command::HandOver { servers } => updater::hand_over(&servers).await,
         }
     });
     // A thread may wait for a mount whose servers are gone.

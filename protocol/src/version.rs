@@ -116,6 +116,21 @@ pub struct Versions {
     pub obstacles: Vec<String>,
 }
 
+impl Versions {
+    /// Whether servers of this release can replace the cluster's without refusing a process.
+    ///
+    /// # Errors
+    /// A sentence with the remedy.
+    pub fn check_window(&self) -> Result<(), String> {
+        check_cluster(self.cluster)?;
+        let is_old =
+            |process: &&Process| process.version.as_ref().is_some_and(|version| version.newest < OLDEST);
+        self.processes.iter().find(is_old).map_or(Ok(()), |Process { kind, id, .. }| {
+Err(format!("{kind} {id} speaks no protocol version from {OLDEST} on: start it again with the release before"))
+})
+    }
+}
+
 /// One process of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
@@ -174,6 +189,22 @@ mod tests {
         assert!(Version::announced(22, &[0xff]).is_err());
         let wordy = Version { release: "ä".repeat(100), ..speaks(22, 23) };
         assert_eq!(Version::announced(22, &wordy.announcement()).unwrap().release, "ä".repeat(32));
+    }
+
+    #[test]
+    fn an_upgrade_waits_for_the_cluster_and_its_mounts() {
+        let check = |cluster, newest| {
+            let mount = Process {
+                kind: ProcessKind::Client,
+                id: 7,
+                address: None,
+                version: Some(speaks(22, newest)),
+            };
+            Versions { cluster, processes: vec![mount], ..Versions::default() }.check_window()
+        };
+        assert_eq!(check(OLDEST, OLDEST), Ok(()));
+        assert!(check(OLDEST - 1, OLDEST).unwrap_err().contains("zabfs upgrade finish"));
+        assert!(check(OLDEST, OLDEST - 1).unwrap_err().starts_with("session 7 "));
     }
 
     #[test]

@@ -284,24 +284,6 @@ def test_an_exclusive_mounts_saved_work_is_not_restored_unasked(node):
     assert "restored" in zabfs("rescue", "restore", "--no-successor", work)
 
 
-def test_a_mount_of_an_older_driver_keeps_its_volume(node, other):
-    path = volume()
-    old = started(node, path, "old")
-    # That driver made no such record, and mounted a volume for one node like any other.
-    next(node.dir.glob("volumes/*/mount.json")).unlink()
-    wait_until(lambda: "node n1" in zabfs("locks", "--json"))
-    assert "older driver" in refusal(other.stage, path, volume_capability=ONE_NODE)[1]
-    sessions = json.loads(zabfs("session", "list", "--json"))
-    assert max(one["expires_in_ms"] for one in sessions if one["info"]["pid"] == node.plugin.pid) > 60_000, "it outlasts a restart"
-    assert node.publish(path, "neighbour", volume_capability=ONE_NODE).stat().st_dev == old.stat().st_dev
-    for pod in ("old", "neighbour"):
-        node.unpublish(path, pod)
-    node.publish(path, "new", volume_capability=ONE_NODE)
-    assert "session evict" in refusal(other.stage, path, volume_capability=ONE_NODE)[1]
-    node.unpublish(path, "new")
-    node.unstage(path)
-
-
 def test_the_newest_mounter_takes_the_volumes_that_no_pod_uses(node):
     used, idle, first = volume(), volume(), node.mounter
     pod = started(node, used, "pod")

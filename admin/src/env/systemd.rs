@@ -16,9 +16,6 @@ const UNIT: &str = "/etc/systemd/system/zabfs.service";
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/zabfs.service";
 const PACKAGED_PROGRAM: &str = "/usr/bin/zabfs";
 const TEMPLATE: &str = include_str!("../../../contrib/systemd/zabfs.service");
-/// The keys of the unit that release 0.1.1 wrote, in order. One that has others was edited.
-const RELEASED_KEYS: &str = "Description After Wants Before Wants RequiresMountsFor EnvironmentFile ExecStart KillMode Restart \
-                             RestartSec LimitNOFILE WantedBy";
 const HELPERS: [&str; 3] = ["mount.zabfs", "umount.fuse.zabfs", "umount.fuseblk.zabfs"];
 /// Longest name that tells a machine's gateways apart.
 const NAME_BYTES_MAX: usize = 64;
@@ -89,21 +86,8 @@ impl Env {
         self.host.systemctl(&["daemon-reload"])
     }
 
-    /// Replaces the unit of release 0.1.1, which stops all servers when one disk is missing. One that was edited stays.
-    pub(crate) fn update_unit(&self) -> Result {
-        let old = self.host.read(Path::new(UNIT)).unwrap_or_default();
-        let keys = Vec::from_iter(old.lines().filter_map(|line| Some(line.split_once('=')?.0)));
-        if keys.join(" ") != RELEASED_KEYS || !self.has_unit() {
-            return Ok(());
-        }
-        let is_enabled = self.host.systemctl(&["is-enabled", "--quiet", NAME]).is_ok();
-        self.write_unit()?;
-        if is_enabled { self.host.systemctl(&["reenable", "--quiet", NAME]) } else { Ok(()) }
-    }
-
     /// A start that fails for one server is followed by one without it.
     pub(crate) fn restart_unit(&self) -> Result {
-        self.update_unit()?;
         self.host.systemctl(&["restart", NAME]).or_else(|_| self.host.systemctl(&["start", NAME]))
     }
 

@@ -120,11 +120,4 @@ impl LocalMachine {
     pub fn hosts<'a>(&'a self, seen: &'a [HostPort]) -> LocalBoxFuture<'a, Result<Vec<String>, Error>> {
         self.drive(move |facts| upkeep::remember_hosts(facts, seen).and_then(|()| upkeep::known_hosts(facts)))
     }
-
-    /// Brings the systemd unit of release 0.1.1 up to date. Nothing is restarted.
-    pub fn update_unit(&self) -> LocalBoxFuture<'_, Result<(), Error>> {
-        self.drive(|facts| {
-            facts.machine().and_then(|_| facts.once(action::service(Service::Update)).copied())
-        })
-    }
 }

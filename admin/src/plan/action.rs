@@ -217,8 +217,6 @@ pub(crate) enum Service {
     LinkHelpers,
     /// Writes, enables and starts the unit.
     Install,
-    /// Replaces the unit of an old release.
-    Update,
     Restart,
     Stop,
     Remove,
@@ -231,7 +229,6 @@ pub(crate) fn service(change: Service) -> Action {
         match change {
             Service::LinkHelpers => env.link_helpers(),
             Service::Install => env.install_unit()?,
-            Service::Update => env.update_unit()?,
             Service::Restart => env.restart_unit()?,
             Service::Stop => env.stop_unit()?,
             Service::Remove => env.remove_unit()?,

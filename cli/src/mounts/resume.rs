@@ -22,11 +22,8 @@ impl ResumeCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let mount = Mounted::at(&self.mountpoint)?;
         let shown = escape_path(&mount.path);
-        let stop = match mount.read("errors", PATIENCE) {
-            // Mounts of release 0.1.1 never stop.
-            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-            stop => stop.with_context(|| format!("cannot ask the mount on {shown}"))?,
-        };
+        let stop =
+            mount.read("errors", PATIENCE).with_context(|| format!("cannot ask the mount on {shown}"))?;
         if stop.is_empty() {
             println!("{shown} is not stopped");
             return Ok(ExitCode::SUCCESS);

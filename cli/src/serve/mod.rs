@@ -21,19 +21,11 @@ pub(crate) struct ServeCommand {
     /// The directory that 'zabfs bootstrap' or 'zabfs join' wrote
     #[arg(long, env = "ZABFS_DIR", default_value = DEFAULT_DIR)]
     dir: PathBuf,
-    /// Only bring the systemd unit that an earlier release has written up to date; nothing is restarted
-    #[arg(long)]
-    update_unit: bool,
 }
 
 impl ServeCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
-        match self.update_unit {
-            true => runtime::block_on_local(async {
-                Ok(procedure::local_machine(&self.dir)?.update_unit().await?)
-            })?,
-            false => supervise(&self.dir, std::future::pending())?,
-        }
+        supervise(&self.dir, std::future::pending())?;
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -8,12 +8,10 @@
 //! | `records` | its state, on the node's disk |
 //! | `probes` | system calls that may wait for ever |
 //! | `watch` | Events about dead and stopped mounts |
-//! | `guards` | the locks of mounts that an older driver has started |
 //! | `retirement` | deleting the mounters of earlier versions |
 
 mod authority;
 mod grpc;
-mod guards;
 mod messages;
 mod plugin;
 mod probes;
@@ -77,7 +75,6 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
         dir,
         access: arguments.access,
         probes: Default::default(),
-        guards: Default::default(),
         turns: Default::default(),
     });
     if let Some((client, release)) = client.clone().zip(arguments.release) {

@@ -2,7 +2,6 @@
 //!
 //! Staging mounts the volume in the driver's own directory, where kubelet never looks at it. Publishing is a bind mount.
 
-use super::guards::Guards;
 use super::messages::{Publish, Stage, VolumeAt, VolumeCondition, VolumeStats, VolumeUsage, unit};
 use super::probes::{Health, Probes, REMOVED};
 use super::records::{Pod, Published, Records, Staged, missing_is_none};
@@ -35,7 +34,6 @@ pub(super) struct Plugin {
     pub(super) endpoint: PathBuf,
     pub(super) access: Access,
     pub(super) probes: Probes,
-    pub(super) guards: Guards,
     pub(super) events: Events,
     pub(super) metrics: Metrics,
     /// The mountpoints and targets that a call is changing.

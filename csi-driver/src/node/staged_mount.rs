@@ -81,8 +81,6 @@ impl Plugin {
         }
         self.unmount(records).await?;
         records.start(&wanted).map_err(failed("record the mount"))?;
-        // Dead targets count as users, so the watch may have started another.
-        self.guards.release(&mountpoint).await;
         Ok(wanted)
     }
 
@@ -173,7 +171,6 @@ impl Plugin {
         mounts::detach(&mountpoint)
             .and_then(|()| mounts::detach(&records.scratch()))
             .map_err(failed("detach the dead mount"))?;
-        self.guards.release(&mountpoint).await;
         Ok(())
     }
 
@@ -205,12 +202,9 @@ async fn obstacle(access: &Access, staged: &Staged, why: &str) -> anyhow::Result
     };
     let holder = client.exclusive_holder(".", &staged.lock_name()).await?.filter(|_| staged.is_exclusive);
     Ok(holder.map(|holder| {
-        let remedy = match holder.is_mount() {
-            true => format!("if that node hangs, run 'zabfs session evict {}'", holder.session()),
-            false => format!("an older driver has mounted {handle} there, which no eviction stops"),
-        };
+let session = holder.session();
         Status::failed_precondition(format!(
-            "{directory} is a volume for one node, and {holder} has it. This pod starts when the pods there have ended; {remedy}"
+            "{directory} is a volume for one node, and {holder} has it. This pod starts when the pods there have ended; if that node hangs, run 'zabfs session evict {session}'"
         ))
     }))
 }

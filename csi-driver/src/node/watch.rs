@@ -98,9 +98,6 @@ impl Watch {
                     tokio::spawn(self.plugin.clone().rebind(records.clone(), published.target));
                 }
             }
-            if is_used && records.started().is_ok_and(|started| started.is_none()) {
-                self.guard(&records, &staged);
-            }
             if !is_used && is_abandoned(&staged) {
                 tokio::spawn(self.plugin.clone().forget(records));
             }
@@ -177,19 +174,6 @@ impl Watch {
         self.broken.set(reported.len() as i64);
         self.reported = reported;
         Ok(())
-    }
-
-    /// Keeps other nodes from a volume that an older driver has mounted.
-    fn guard(&self, records: &Records, staged: &Staged) {
-        let (plugin, mountpoint) = (&self.plugin, records.mountpoint());
-        if plugin.guards.has(&mountpoint) || staged.is_snapshot() {
-            return;
-        }
-        let exclusive = Exclusive::new(staged.lock_name(), format!("node {}", plugin.node));
-        match plugin.access_of(records, staged) {
-            Ok(access) => plugin.guards.start(mountpoint, access, staged.directory.clone(), exclusive),
-            Err(error) => tracing::warn!("cannot guard {}: {error:#}", escape(&staged.directory)),
-        }
     }
 
     /// Only a pod with a controller, which replaces it. Disruption budgets count.

@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod, ServiceAccount};
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::{Resource as _, ResourceExt as _};
 use plan::{Mounter, MounterStep, Server, ServerStep, Share};
+use protocol::version::Versions;
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -82,13 +83,6 @@ pub(crate) async fn run(arguments: Arguments) -> anyhow::Result<()> {
         failed = rounds => failed,
         () = termination => Ok(()),
     }
-}
-
-/// Leaves the replacing of a StatefulSet's pods to the updater.
-pub(crate) async fn hand_over(servers: &str) -> anyhow::Result<()> {
-    let api = Api::<StatefulSet>::default_namespaced(crate::kubernetes().await?);
-    let patch = json!({"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}}});
-    Ok(api.patch(servers, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)?)
 }
 
 /// Runs one round, and returns whether nothing was left to do.
@@ -164,8 +158,13 @@ impl Updater {
     }
 }
 
-/// The pods' readiness is some seconds old.
+/// The pods' readiness is some seconds old. It is an error if a new server would refuse the cluster or one of its mounts.
 async fn may_stop_a_server() -> anyhow::Result<bool> {
+    let status = Command::new("zabfs").args(["upgrade", "status", "--json"]).kill_on_drop(true).output();
+    let status = status.await.context("cannot run zabfs")?;
+    anyhow::ensure!(status.status.success(), "{}", String::from_utf8_lossy(&status.stderr).trim());
+    let versions: Versions = serde_json::from_slice(&status.stdout).context("cannot read the versions")?;
+    versions.check_window().map_err(anyhow::Error::msg)?;
     let check = Command::new("zabfs").args(["recovery", "check"]).kill_on_drop(true).status();
     Ok(check.await.context("cannot run zabfs")?.success())
 }

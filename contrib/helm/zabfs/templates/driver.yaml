@@ -4,10 +4,6 @@ metadata:
   name: {{ quote .Values.driverName }}
   annotations:
     {{- $installed := lookup "storage.k8s.io/v1" "CSIDriver" "" .Values.driverName }}
-    {{- /* An earlier chart has no such annotation, and no such value. */}}
-    {{- if $installed }}
-    {{- $installed = merge $installed (dict "metadata" (dict "annotations" (dict "zabfs/fixed" (dict "fullnameOverride" "" | toJson)))) }}
-    {{- end }}
     {{ include "zabfs.fixed" (list $installed (dict "fullnameOverride" (.Values.fullnameOverride | default "")) "the servers' claims and the mounters have these names") }}
 spec:
   attachRequired: false
