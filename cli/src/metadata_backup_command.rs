@@ -93,7 +93,7 @@ impl BackupCommand {
         }
         let (summary, is_encrypted) = self.write()?;
         if self.from.is_none() {
-            crate::silent_mounts::warn(&self.client, "the backup lacks");
+            crate::silent_mounts::warn(&crate::silent_mounts::all(&self.client), "the backup lacks");
         }
         let how = match (is_encrypted, &self.from) {
             (true, _) => ", encrypted",

@@ -4,7 +4,8 @@ use crate::admin_client::Admin;
 use crate::client_arguments::ClientArguments;
 use crate::runtime;
 use fs_client::meta::monitor::Monitor;
-use protocol::meta::SessionStatus;
+use protocol::SessionId;
+use protocol::meta::ClientInfo;
 use protocol::text::escape;
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Further mounts are counted.
 const NAMED_MAX: usize = 8;
 
-/// Names them on standard error, if the certificate may see them. `lacks` is such as "the backup lacks".
-pub(crate) fn warn(client: &ClientArguments, lacks: &str) {
+/// Those of the whole cluster, if the certificate may see them.
+pub(crate) fn all(client: &ClientArguments) -> Vec<(SessionId, ClientInfo)> {
     let found = runtime::block_on_local(async {
         let admin = Admin::new(client)?;
         let mut monitor = Monitor::new(admin.endpoint.clone(), admin.metadata_addresses().to_vec());
@@ -21,8 +22,12 @@ pub(crate) fn warn(client: &ClientArguments, lacks: &str) {
         admin.endpoint.close("the command has ended");
         stale.map_err(anyhow::Error::msg)
     });
-    let stale = found.unwrap_or_default();
-    for SessionStatus { session, info, .. } in stale.iter().take(NAMED_MAX) {
+    found.unwrap_or_default().into_iter().map(|status| (status.session, status.info)).collect()
+}
+
+/// Names them on standard error. `lacks` is such as "the backup lacks".
+pub(crate) fn warn(stale: &[(SessionId, ClientInfo)], lacks: &str) {
+    for (session, info) in stale.iter().take(NAMED_MAX) {
         let (mountpoint, host) = (escape(&info.mountpoint), escape(&info.host));
         eprintln!(
             "zabfs: warning: session {session} ({mountpoint} on {host}) is silent; {lacks} what it has not sent"

@@ -54,6 +54,7 @@ pub mod errno;
 pub mod failover;
 pub mod fleet;
 pub mod frame;
+pub mod growth;
 pub mod handle;
 pub mod health;
 pub mod history;

@@ -93,6 +93,9 @@ pub struct Report {
     pub totals: Totals,
     /// Its limits.
     pub limits: Limits,
+    /// Some silent mounts that have deferred work below it, which the totals lack.
+    #[doc(hidden)]
+    pub silent: crate::growth::Since<27, Vec<(crate::SessionId, crate::meta::ClientInfo)>>,
 }
 
 /// What the quotas above an inode allow of bytes or of inodes.

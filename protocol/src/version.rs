@@ -44,6 +44,11 @@ pub fn cap(newest: u16) -> Result<(), String> {
     Ok(())
 }
 
+/// The newest version that this process speaks, with its [`cap`].
+pub(crate) fn newest() -> u16 {
+    CAP.load(Ordering::Relaxed)
+}
+
 /// What a process announces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
@@ -63,7 +68,7 @@ impl Version {
 
     /// This process, with its [`cap`].
     pub fn own() -> Self {
-        Self::up_to(CAP.load(Ordering::Relaxed))
+        Self::up_to(newest())
     }
 
     /// The newest version that both speak.

@@ -129,7 +129,7 @@ impl Common {
             report.path = Some(path);
             Ok(report)
         })?;
-        crate::silent_mounts::warn(&self.client, "the totals lack");
+        crate::silent_mounts::warn(&report.silent.0, "the totals lack");
         let is_exceeded = report.limits.bytes.is_some_and(|limit| report.totals.bytes > limit)
             || report.limits.inodes.is_some_and(|limit| report.totals.inodes() > limit);
         if is_exceeded && change.is_some() {

@@ -10,6 +10,7 @@ use tokio::task::JoinHandle;
 use super::connection::Connection;
 use super::{Lost, TransportError};
 use crate::frame::{Frame, FrameBuffer, FrameDecoder, FrameError};
+use crate::growth::speaking;
 
 /// Chunks taken from a stream at once.
 const CHUNKS: usize = 32;
@@ -77,7 +78,8 @@ impl FrameSender {
     /// Appends a frame to what the next [`flush`](Self::flush) sends, without waiting. The caller bounds how much
     /// it queues, see [`queued_bytes`](Self::queued_bytes).
     pub fn queue(&mut self, header: &impl Serialize, payload: Bytes) -> Result<(), TransportError> {
-        self.queued.push(header, payload).map_err(TransportError::Unsendable)
+        speaking(self.connection.version(), || self.queued.push(header, payload))
+            .map_err(TransportError::Unsendable)
     }
 
     /// Bytes queued and not yet taken by a flush.
@@ -182,7 +184,7 @@ impl FrameReceiver {
     /// The channel or connection is lost. A malformed frame closes the whole connection and is logged here.
     pub async fn recv<H: DeserializeOwned>(&mut self) -> Result<Option<(H, Bytes)>, TransportError> {
         let Some(frame) = self.recv_frame().await? else { return Ok(None) };
-        match frame.decode() {
+        match speaking(self.connection.version(), || frame.decode()) {
             Ok(header) => Ok(Some((header, frame.payload))),
             Err(error) => Err(self.malformed(error)),
         }

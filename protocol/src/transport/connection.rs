@@ -139,8 +139,7 @@ impl Connection {
 
     /// The newest protocol version that both ends are known to speak. No later message may be sent.
     pub fn version(&self) -> u16 {
-        let own = Version::own();
-        self.peer_version().and_then(|peer| own.negotiate(peer).ok()).unwrap_or(own.oldest)
+        self.peer_version().map_or(crate::version::OLDEST, |peer| peer.newest.min(crate::version::newest()))
     }
 
     /// What the peer has last said about its authorities. Only connections with a metadata server carry that.

@@ -31,7 +31,7 @@ fn assert_recorded(file: &str, messages: &[Message]) {
 
 #[test]
 fn messages_of_protocol_26_are_unchanged() {
-    assert_recorded("protocol-26.txt", &messages());
+    protocol::growth::speaking(26, || assert_recorded("protocol-26.txt", &messages()));
 }
 
 /// These outlive every protocol version.

@@ -18,6 +18,8 @@ use protocol::{Errno, InodeId, SessionId, call};
 
 /// This many pending rows are moved into the totals. Fewer cost a reader little, and an idle cluster writes nothing.
 const PENDING_MAX: usize = 64;
+/// Most silent mounts that a report names.
+const SILENT_MAX: usize = 64;
 
 fn answer(reply: Reply) -> Flow {
     Ok(Next::Answer(call::Reply::Quota(reply)))
@@ -77,7 +79,7 @@ impl Operation for SetQuota {
         if self.change == LimitsChange::REMOVE {
             return Ok(());
         }
-        leases::recall_below(cx, self.directory, Deferrals::All)
+        leases::recall_below(cx, self.directory, Deferrals::All).map(drop)
     }
 
     fn prepare(&mut self, prep: &mut Prep<'_>, _: SessionId) -> Result<(), PrepError> {
@@ -113,7 +115,7 @@ impl Query for Request {
 
     fn answer(self, cx: &mut Context<'_>, sender: Sender) -> Flow {
         match self {
-            Self::Report(directory) => report_totals(cx, sender.session, directory),
+            Self::Report(directory) => report_totals(cx, sender, directory),
             Self::Capacity(inode) => answer_capacity(cx, sender.client, inode),
             Self::List { after } => list_quotas(cx, sender.client, after),
             _ => Err(MetaError::Refused("this server does not know the request".into())),
@@ -121,16 +123,23 @@ impl Query for Request {
     }
 }
 
-fn report_totals(cx: &mut Context<'_>, session: SessionId, directory: InodeId) -> Flow {
+fn report_totals(cx: &mut Context<'_>, Sender { client, session }: Sender, directory: InodeId) -> Flow {
     let found = read::directory(&cx.replica.machine.committed(), directory);
     found.map_err(|error| files::refuse_read(cx, error))?;
     // While the tree is being counted, nothing is recalled for an answer that cannot be given.
     let early = report(&cx.replica.machine.committed(), directory);
     early.map_err(|error| files::refuse_read(cx, error))?;
-    leases::recall_below(cx, directory, Deferrals::OfOthers(session))?;
+    let mut stale = leases::recall_below(cx, directory, Deferrals::OfOthers(session))?;
+    if cx.replica.scope(client).is_some() {
+        stale.clear();
+    }
     let found = report(&cx.replica.machine.committed(), directory);
     match found.map_err(|error| files::refuse_read(cx, error))? {
-        Some(report) => answer(Reply::Report(report)),
+        Some(mut report) => {
+            let named = |id| Some((id, cx.replica.clocks.get(&id)?.session.info.clone()));
+            report.silent.0 = stale.into_iter().filter_map(named).take(SILENT_MAX).collect();
+            answer(Reply::Report(report))
+        }
         None => pipeline::change(cx, Growth::Exempt, propagate, |()| Step::Say(Err(MetaError::Busy))),
     }
 }

@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::lane::{AbortOnDrop, Held, Lanes};
 use super::{CALLS_MAX, QUEUED_BYTES_MAX, SMALL_FRAME_BYTES_MAX, take_body, take_id};
 use crate::frame::{Frame, FrameError};
+use crate::growth::speaking;
 use crate::transport::{Channel, Connection, FrameReceiver, Lost, TransportError};
 
 /// Why a call has no reply.
@@ -117,7 +118,7 @@ impl<Req: Serialize, Resp: DeserializeOwned> RpcClient<Req, Resp> {
     async fn receive(&self, reply: oneshot::Receiver<Frame>) -> Result<(Resp, Bytes), RpcError> {
         let shared = &self.inner.shared;
         let mut frame = reply.await.map_err(|_| shared.disconnected())?;
-        let response = take_body(&mut frame).map_err(|error| {
+        let response = speaking(shared.connection.version(), || take_body(&mut frame)).map_err(|error| {
             shared.connection.close_malformed(&format!("a reply makes no sense: {error}"));
             RpcError::Malformed(error)
         })?;
@@ -144,7 +145,7 @@ impl Shared {
             return Err(RpcError::Disconnected(lost.clone()));
         }
         let id = pending.next_id;
-        push(id, held).map_err(RpcError::Unsendable)?;
+        speaking(self.connection.version(), || push(id, held)).map_err(RpcError::Unsendable)?;
         pending.next_id += 1;
         pending.calls.insert(id, Waiting { reply, _permit: permit });
         Ok(receiver)

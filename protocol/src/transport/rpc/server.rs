@@ -14,6 +14,7 @@ use tokio::task::spawn_local;
 
 use super::lane::{AbortOnDrop, Held, Lanes};
 use super::{take_body, take_id};
+use crate::growth::speaking;
 use crate::identity::PeerIdentity;
 use crate::metrics::Operations;
 use crate::transport::{Channel, Connection, FrameReceiver, TransportError};
@@ -163,7 +164,8 @@ impl<Resp: Serialize> Responder<Resp> {
         if let Some((operations, name, started)) = self.timer {
             operations.borrow_mut().record(name, started.elapsed(), 0);
         }
-        if let Err(error) = self.lanes.push(self.id, response, payload, self.held) {
+        let push = || self.lanes.push(self.id, response, payload, self.held);
+        if let Err(error) = speaking(self.connection.version(), push) {
             self.connection.close_malformed(&format!("a reply to it cannot be sent: {error}"));
         }
     }
@@ -215,7 +217,8 @@ impl<H> Server<H> {
             let Some(mut frame) = receiver.recv_frame().await? else { return Ok(()) };
             // Of a long request, too, which is in the payload.
             let bytes = frame.payload.len();
-            let received = take_id(&mut frame).and_then(|id| Ok((id, take_body::<Req>(&mut frame)?)));
+            let take = || take_id(&mut frame).and_then(|id| Ok((id, take_body::<Req>(&mut frame)?)));
+            let received = speaking(self.connection.version(), take);
             let (id, request) = received.map_err(|error| receiver.malformed(error))?;
             if bytes > super::SMALL_FRAME_BYTES_MAX {
                 let kib = (bytes >> 10).min(self.payload_kib_max) as u32;

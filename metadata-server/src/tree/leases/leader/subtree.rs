@@ -48,8 +48,12 @@ pub(crate) enum Deferrals {
     All,
 }
 
-/// *Busy*, with recalls, while such leases exist at or below `top`.
-pub(crate) fn recall_below(cx: &mut Context<'_>, top: InodeId, which: Deferrals) -> Result<(), MetaError> {
+/// *Busy*, with recalls, while such leases exist at or below `top`. Returns the stale sessions that keep theirs.
+pub(crate) fn recall_below(
+    cx: &mut Context<'_>,
+    top: InodeId,
+    which: Deferrals,
+) -> Result<BTreeSet<SessionId>, MetaError> {
     let machine = &cx.replica.machine;
     let find = |state: &dyn View| {
         let except = if let Deferrals::OfOthers(session) = which { Some(session) } else { None };
@@ -65,13 +69,14 @@ pub(crate) fn recall_below(cx: &mut Context<'_>, top: InodeId, which: Deferrals)
     let found =
         if let Deferrals::All = which { find(&machine.proposed()) } else { find(&machine.committed()) };
     let (mut sessions, mut files) = cx.replica.stored(found)?;
-    if !matches!(which, Deferrals::All) {
-        sessions.retain(|session| !cx.mounts.is_stale(*session));
-        files.retain(|(session, _)| !cx.mounts.is_stale(*session));
-    }
+    let mut stale =
+        BTreeSet::from_iter(sessions.iter().chain(files.iter().map(|(session, _)| session)).copied());
+    stale.retain(|session| !matches!(which, Deferrals::All) && cx.mounts.is_stale(*session));
+    sessions.retain(|session| !stale.contains(session));
+    files.retain(|(session, _)| !stale.contains(session));
     if sessions.is_empty() && files.is_empty() {
         cx.leases.paused.0.remove(&top);
-        return Ok(());
+        return Ok(stale);
     }
     cx.leases.paused.add(cx.now.ms, top);
     sessions.into_iter().for_each(|session| demand_write_behind(cx, session, None));
