@@ -69,10 +69,6 @@ impl LocksCommand {
 
 async fn rows(meta: &MetaClient, resource: LockResource) -> anyhow::Result<Vec<Row>> {
     let report = recalled_report(meta, &resource).await?;
-    // Then only silent mounts have it, and asking for its path could end their sessions.
-    if report.holders.is_empty() && report.waiters.is_empty() && report.delegate.is_none() {
-        return Ok(Vec::new());
-    }
     let (kind, name) = match &resource {
         LockResource::Named(name) => ("named", name.as_bytes().to_vec()),
         LockResource::Flock(inode) | LockResource::Posix(inode) => {

@@ -29,6 +29,8 @@ pub(crate) struct Subjects<'a> {
     inode: Option<InodeId>,
     /// Directories, and what they have under these names.
     names: [Option<(InodeId, &'a EntryName)>; 2],
+    /// The answer is for people, and not worth the end of a stale session.
+    spares_stale: bool,
 }
 
 impl<'a> Subjects<'a> {
@@ -37,7 +39,7 @@ impl<'a> Subjects<'a> {
     }
 
     fn name(parent: InodeId, name: &'a EntryName) -> Self {
-        Self { inode: None, names: [Some((parent, name)), None] }
+        Self { names: [Some((parent, name)), None], ..Self::default() }
     }
 
     pub(crate) fn of_change(op: &'a WriteOp) -> Self {
@@ -49,7 +51,7 @@ impl<'a> Subjects<'a> {
                 Self { inode: Some(*inode), ..Self::name(*parent, name) }
             }
             WriteOp::Rename { parent, name, new_parent, new_name, .. } => {
-                Self { inode: None, names: [Some((*parent, name)), Some((*new_parent, new_name))] }
+                Self { names: [Some((*parent, name)), Some((*new_parent, new_name))], ..Self::default() }
             }
             WriteOp::Tmpfile { parent: inode, .. }
             | WriteOp::Setattr { inode, .. }
@@ -71,8 +73,8 @@ impl<'a> Subjects<'a> {
     pub(crate) fn of_read(op: &'a ReadOp) -> Self {
         match op {
             ReadOp::Lookup { parent, name } => Self::name(*parent, name),
+            ReadOp::Path(inode) => Self { spares_stale: true, ..Self::inode(*inode) },
             ReadOp::Getattr(inode)
-            | ReadOp::Path(inode)
             | ReadOp::Getxattr { inode, .. }
             | ReadOp::Listxattr(inode)
             | ReadOp::View { inode, .. }
@@ -144,6 +146,9 @@ pub(crate) fn check_read(
 ) -> Result<(), MetaError> {
     let leased = hiding_lease(cx.replica, asking, subjects);
     let Some((inode, holder)) = cx.replica.stored(leased)? else { return Ok(()) };
+    if subjects.spares_stale && cx.mounts.is_stale(holder) {
+        return Ok(());
+    }
     if cx.replica.machine.is_speculative(&key::write_behind(inode)) {
         wake_after_proposals(cx, inode);
     }
