@@ -12,6 +12,7 @@
 //! | [`removers`] | which removals belong together, for the trash | `fs`, `client` |
 //! | [`unleased`] | names that the kernel may use although no lease covers them | `fs::kernel::names` |
 //! | [`write_buffers`] | writes that have returned and are not sent | `engine::files::buffering` |
+//! | [`gap`] | what a handle may write after a late error | `engine::files::gaps` |
 //! | [`write_calls`] | whether a truncation is the kernel's, after a failed write | `fs::kernel::failed_writes` |
 //! | [`write_lease`] | one file's write lease, and the commits deferred under it | `engine::files::leasing` |
 
@@ -19,6 +20,7 @@ pub(crate) mod behind;
 pub(crate) mod blocks;
 pub(crate) mod cache;
 pub(crate) mod detours;
+pub(crate) mod gap;
 pub(crate) mod padding;
 pub(crate) mod permissions;
 pub(crate) mod prefetch;

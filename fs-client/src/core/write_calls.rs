@@ -40,6 +40,11 @@ impl WriteCall {
         }
     }
 
+    /// Whether a request at `offset` may be a later part of the last call. The kernel stops a call at its first error.
+    pub(crate) fn may_continue(self, thread: u32, offset: u64) -> bool {
+        (thread, offset) == (self.thread, self.end) && !self.has_failed
+    }
+
     pub(crate) fn end(self, is_written: bool) -> Self {
         assert!(self.running > 0, "a request ends after it has begun");
         Self { running: self.running - 1, has_failed: self.has_failed || !is_written, ..self }
@@ -84,6 +89,14 @@ mod tests {
         assert!(call.begin(7, 100..200, 6).end(true).may_cause(7, 6), "a later part of the same call");
         assert!(!call.begin(7, 6..100, 6).end(true).may_cause(7, 6), "the call was repeated");
         assert!(WriteCall::default().begin(7, 6..100, 6).may_cause(7, 6), "its caller was sent away");
+    }
+
+    #[test]
+    fn only_a_request_behind_a_successful_one_may_be_a_later_part() {
+        let call = WriteCall::default().begin(7, 0..100, 0).end(true);
+        assert!(call.may_continue(7, 100) && !call.may_continue(8, 100) && !call.may_continue(7, 0));
+        let failed = call.begin(7, 100..200, 100).end(false);
+        assert!(!failed.may_continue(7, 100) && !failed.may_continue(7, 200));
     }
 
     #[test]

@@ -1,20 +1,17 @@
-//! Keeping later writes from landing behind buffered ones that were refused.
-//!
-//! The program's offset is then beyond the file's size. A write there would leave zeros in the middle of a file that looks
-//! complete, so the next write fails, and further ones while they would leave such a gap.
+//! Keeping later writes from landing behind buffered ones that were refused, by the rules of [`crate::core::gap`].
 
 use super::{Files, OpenFile};
 use crate::engine::Position;
 use protocol::Errno;
 use std::rc::Rc;
 
-/// That writes which a handle has seen succeed were refused, and why. It lasts until a sync has said so, or the program goes on
-/// at the file's end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Gap {
-    Untold(Errno),
-    /// A write has failed with this error.
-    Told(Errno),
+pub(super) type Gap = crate::core::gap::Gap<Position>;
+
+impl OpenFile {
+    /// The write that has failed may have been a later part of its call.
+    pub(crate) fn doubt_error(&self) {
+        self.gap.update(|gap| gap.map(Gap::doubted));
+    }
 }
 
 impl Files {
@@ -30,22 +27,18 @@ impl Files {
         start: Position,
     ) -> Result<(), Errno> {
         self.drain(file.inode()).await;
-        let unheard = self.ledger.borrow().unheard_refusal(file.inode());
-        match unheard.map(Gap::Untold).or(file.gap.get()) {
-            None => Ok(()),
-            Some(Gap::Untold(errno)) => {
-                self.ledger.borrow_mut().hear(file.inode());
-                file.gap.set(Some(Gap::Told(errno)));
-                Err(errno)
-            }
-            Some(Gap::Told(errno)) => {
-                let size = Box::pin(self.fetch_view(&file.node, 0)).await?.attr.size;
-                if start.offset(size) == size && file.gap.get() == Some(Gap::Told(errno)) {
-                    file.gap.set(None);
-                }
-                if start.offset(size) > size { Err(errno) } else { Ok(()) }
-            }
+        if !self.has_gap(file) {
+            return Ok(());
         }
+        let size = Box::pin(self.fetch_view(&file.node, 0)).await?.attr.size;
+        let unheard = self.ledger.borrow().unheard_refusal(file.inode());
+        let Some(gap) = unheard.map(Gap::Untold).or(file.gap.get()) else { return Ok(()) };
+        let (result, left) = gap.judge(start, start.offset(size), size);
+        if matches!(gap, Gap::Untold(_)) {
+            self.ledger.borrow_mut().hear(file.inode());
+        }
+        file.gap.set(left);
+        result
     }
 
     /// The same before the file gets this size at least, which is harmless if it has it already.

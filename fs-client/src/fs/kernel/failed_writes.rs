@@ -8,6 +8,7 @@ use std::rc::Rc;
 /// A WRITE of a program that is being served. It has failed unless it is told otherwise.
 pub(in crate::fs) struct Writing {
     file: Rc<FileHandle>,
+    may_be_later_part: bool,
     pub(in crate::fs) is_written: bool,
 }
 
@@ -22,13 +23,17 @@ impl Writing {
         let file = handles.file(write.handle).ok().filter(|_| !write.from_cache)?;
         let bytes = write.offset..write.offset.saturating_add(write.data.len() as u64);
         let known = bounds().map_or(0, |bounds| *bounds.sizes().start());
+        let may_be_later_part = file.write_call.get().may_continue(thread, write.offset);
         file.write_call.update(|call| call.begin(thread, bytes, known));
-        Some(Self { file, is_written: false })
+        Some(Self { file, may_be_later_part, is_written: false })
     }
 }
 
 impl Drop for Writing {
     fn drop(&mut self) {
         self.file.write_call.update(|call| call.end(self.is_written));
+        if self.may_be_later_part && !self.is_written {
+            self.file.open.doubt_error();
+        }
     }
 }
