@@ -190,7 +190,8 @@ def test_a_stopped_mount(a):
             zabfs("session", "evict", re.findall(rf"^ *(\d+) .*{a}", zabfs("session", "list"), re.MULTILINE)[0])
         finally:
             cluster("kill", "mount", a, "CONT")
-        return error_of(os.utime, a)
+        os.utime(a)
 
     with firing("ZabfsMountStopped"):
-        eventually(lose_deferred_work, lambda error: error == "EROFS")
+        # The mount stops when it learns of the eviction, which may be during any later call.
+        eventually(lambda: error_of(lose_deferred_work), lambda error: error == "EROFS")
