@@ -143,40 +143,36 @@ impl MetadataBenchCommand {
 }
 
 fn metadata_table(rows: &[metadata::Row]) -> String {
-    let mut text = format!(
-        "{:<12}{:>9}{:>7}{:>10}{:>10}{:>10}{:>10}{:>10}{:>6}\n",
-        "row", "sessions", "depth", "ops/s", "p50 us", "p99 us", "max us", "gap us", "lost"
-    );
-    for row in rows {
+    let heading =
+        ["row", ">sessions", ">depth", ">ops/s", ">p50 us", ">p99 us", ">max us", ">gap us", ">lost"];
+    let cells = |row: &metadata::Row| {
         let depth = if row.depth == 0 { "paced".to_owned() } else { row.depth.to_string() };
-        text += &format!(
-            "{:<12}{:>9}{:>7}{:>10.0}{:>10}{:>10}{:>10}{:>10}{:>6}\n",
-            row.name,
-            row.sessions,
+        let [p50, p99, max, gap] = [row.p50_us, row.p99_us, row.max_us, row.gap_us].map(|us| us.to_string());
+        [
+            row.name.to_string(),
+            row.sessions.to_string(),
             depth,
-            row.ops_per_second,
-            row.p50_us,
-            row.p99_us,
-            row.max_us,
-            row.gap_us,
-            row.lost_sessions
-        );
-    }
-    text
+            format!("{:.0}", row.ops_per_second),
+            p50,
+            p99,
+            max,
+            gap,
+            row.lost_sessions.to_string(),
+        ]
+    };
+    crate::table::table(heading, rows.iter().map(cells)) + "\n"
 }
 
 fn table(rows: &[Row]) -> String {
-    let mut text = format!(
-        "{:<14}{:>6}{:>11}{:>11}{:>10}{:>10}{:>10}\n",
-        "row", "depth", "ops/s", "MB/s", "p50 us", "p99 us", "max us"
-    );
-    for row in rows {
-        text += &format!(
-            "{:<14}{:>6}{:>11.0}{:>11.1}{:>10}{:>10}{:>10}\n",
-            row.name, row.depth, row.ops_per_second, row.mb_per_second, row.p50_us, row.p99_us, row.max_us
-        );
-    }
-    text
+    let cells = |row: &Row| {
+        let [p50, p99, max] = [row.p50_us, row.p99_us, row.max_us].map(|us| us.to_string());
+        let (ops, mb) = (format!("{:.0}", row.ops_per_second), format!("{:.1}", row.mb_per_second));
+        [row.name.to_string(), row.depth.to_string(), ops, mb, p50, p99, max]
+    };
+    crate::table::table(
+        ["row", ">depth", ">ops/s", ">MB/s", ">p50 us", ">p99 us", ">max us"],
+        rows.iter().map(cells),
+    ) + "\n"
 }
 
 #[cfg(test)]

@@ -132,15 +132,11 @@ fn assignment(first: &str, second: Option<&str>) -> anyhow::Result<(&'static Set
 }
 
 fn table(settings: &[Shown<'_>]) -> String {
-    let width = settings.iter().map(|shown| shown.name.len()).fold("setting".len(), usize::max);
-    let line = |name: &str, value: &str, default: &str, meaning: &str| {
-        format!("{name:<width$}  {value:<10} {default:<10} {meaning}")
+    let cells = |shown: &Shown<'_>| {
+        [shown.name, shown.value, shown.default, &format!("{}: {}", shown.description, shown.accepted)]
+            .map(str::to_owned)
     };
-    let rows = settings.iter().map(|shown| {
-        line(shown.name, shown.value, shown.default, &format!("{}: {}", shown.description, shown.accepted))
-    });
-    let lines: Vec<_> = std::iter::once(line("setting", "value", "default", "meaning")).chain(rows).collect();
-    lines.join("\n")
+    crate::table::table(["setting", "value", "default", "meaning"], settings.iter().map(cells))
 }
 
 fn read(client: &ClientArguments) -> anyhow::Result<Values> {

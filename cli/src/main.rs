@@ -59,6 +59,7 @@ mod snapshot_command;
 mod status_command;
 mod status_probe;
 mod systemd;
+mod table;
 mod top_command;
 mod tree_command;
 mod umount_helper;

@@ -91,18 +91,24 @@ impl StatusCommand {
             return Ok(());
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        println!(
-            "{:<8} {:>7} {:>9} {:>14} {:>14} {:>6} {:>8} {:>9}  now",
-            "group", "primary", "objects", "compared", "read", "found", "repaired", "undecided"
-        );
-        for (pg, primary, report) in groups {
-            println!("{}", line(pg, primary, &report, now));
-        }
+        let heading = [
+            "group",
+            ">primary",
+            ">objects",
+            ">compared",
+            ">read",
+            ">found",
+            ">repaired",
+            ">undecided",
+            "now",
+        ];
+        let rows = groups.iter().map(|(pg, primary, report)| cells(*pg, *primary, report, now));
+        println!("{}", crate::table::table(heading, rows));
         Ok(())
     }
 }
 
-fn line(pg: PgId, primary: DataServerId, report: &PgReport, now: u64) -> String {
+fn cells(pg: PgId, primary: DataServerId, report: &PgReport, now: u64) -> [String; 9] {
     let scrub = report.scrub;
     let running = scrub.run.map_or(String::new(), |run| {
         format!(
@@ -112,17 +118,10 @@ fn line(pg: PgId, primary: DataServerId, report: &PgReport, now: u64) -> String 
             report.objects
         )
     });
-    format!(
-        "{:<8} {:>7} {:>9} {:>14} {:>14} {:>6} {:>8} {:>9}  {running}",
-        pg.to_string(),
-        primary.to_string(),
-        report.objects,
-        ago(now, scrub.last_light),
-        ago(now, scrub.last_deep),
-        scrub.found,
-        scrub.repaired,
-        scrub.undecided
-    )
+    let [objects, found, repaired, undecided] =
+        [report.objects, scrub.found, scrub.repaired, scrub.undecided].map(|count| count.to_string());
+    let (light, deep) = (ago(now, scrub.last_light), ago(now, scrub.last_deep));
+    [pg.to_string(), primary.to_string(), objects, light, deep, found, repaired, undecided, running]
 }
 
 impl StartCommand {

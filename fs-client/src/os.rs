@@ -33,12 +33,7 @@ pub(crate) fn random_u128() -> u128 {
     if let Some(machine) = machine() {
         return machine.random();
     }
-    let mut bytes = [0_u8; 16];
-    #[allow(unsafe_code, reason = "getrandom(2) has no safe wrapper in our dependencies")]
-    // SAFETY: the pointer and length are those of a live array; 16 bytes are never given piecewise.
-    let given = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
-    assert_eq!(given, 16, "the kernel gives up to 256 random bytes at once");
-    u128::from_le_bytes(bytes)
+    u128::from_le_bytes(protocol::random_bytes())
 }
 
 /// This machine's name, for people.
@@ -46,7 +41,7 @@ pub(crate) fn host_name() -> String {
     if machine().is_some() {
         return "simulated".to_owned();
     }
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     match name.trim() {
         "" => "unknown".to_owned(),
         name => name.to_owned(),

@@ -23,7 +23,7 @@ use crate::disk_layer::maintenance::Maintenance;
 use crate::disk_layer::{DiskLayer, OpenError, StateFile, StateSpace, set_aside};
 use crate::gateway::{self, Ports};
 use crate::node::{Asker, Node, NodeMachine};
-use crate::quorum::storage::{random_bytes, stored_membership};
+use crate::quorum::storage::stored_membership;
 use crate::quorum::{
     Driver, LogOptions, Quorum, QuorumConfig, Space, Storage, StorageOptions, can_lose_state,
 };
@@ -262,7 +262,7 @@ impl MetadataServer {
             pool_size: config.pool_size,
             down_out_ms: config.down_out_ms,
             space_reserve: config.space_reserve,
-            tickets: TicketSecret(random_bytes().map_err(|e| storage_error(&e))?),
+            tickets: TicketSecret(protocol::random_bytes()),
         };
         let (file, mut core) = open_state(&mut storage, &core).map_err(|e| storage_error(&e))?;
         core.set_leases_max(config.leases_max);

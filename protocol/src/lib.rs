@@ -136,3 +136,10 @@ pub use id::{
     SessionId, StoreUuid,
 };
 pub use name::EntryName;
+
+/// Random bytes for keys and identifiers.
+pub fn random_bytes<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the library aborts rather than fail");
+    bytes
+}

@@ -103,21 +103,15 @@ pub fn normalize(text: &str) -> Cow<'_, str> {
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] if the bytes are in neither encoding.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-    let utf16 = |body: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = body.as_chunks::<2>();
-        let text = char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>().ok();
-        text.filter(|_| rest.is_empty()).ok_or_else(|| invalid("invalid UTF-16; save it as UTF-8".to_owned()))
-    };
-    let text = match bytes {
-        [0xff, 0xfe, body @ ..] => Cow::Owned(utf16(body, u16::from_le_bytes)?),
-        [0xfe, 0xff, body @ ..] => Cow::Owned(utf16(body, u16::from_be_bytes)?),
-        _ => Cow::Borrowed(std::str::from_utf8(bytes).map_err(|error| {
-            let before = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
-            let line = normalize(&before).matches('\n').count() + 1;
-            invalid(format!("line {line} is not valid UTF-8; save it as UTF-8"))
-        })?),
-    };
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if has_errors {
+        let before = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+        let line = normalize(before).matches('\n').count() + 1;
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("line {line} is not valid {}; save it as UTF-8", encoding.name()),
+        ));
+    }
     Ok(normalize(&text).into_owned())
 }
 

@@ -148,13 +148,5 @@ fn print_table(rows: &[Row]) {
                 row.shown_name.clone(),
             ]
         };
-    let lines: Vec<_> = std::iter::once(header.map(str::to_owned)).chain(rows.iter().map(cells)).collect();
-    let widths: [usize; 11] = std::array::from_fn(|column| {
-        lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0)
-    });
-    for [cells @ .., name] in &lines {
-        let padded: String =
-            cells.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  ")).collect();
-        println!("{padded}{name}");
-    }
+    println!("{}", crate::table::table(header, rows.iter().map(cells)));
 }

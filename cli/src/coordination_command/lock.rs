@@ -104,12 +104,7 @@ impl ElectCommand {
             io::stdout().write_all(&leader)?;
             return Ok(if leader.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }
-        let value = match value {
-            Some(value) => format!("{value}\n"),
-            None => {
-                std::fs::read_to_string("/proc/sys/kernel/hostname").context("cannot read the host name")?
-            }
-        };
+        let value = value.map_or_else(crate::machine::host_name, |value| value.to_string()) + "\n";
         ensure!(value.len() <= VALUE_BYTES_MAX, "--value must be shorter than {VALUE_BYTES_MAX} bytes");
         let value = Some(value.into());
         let job = Job {

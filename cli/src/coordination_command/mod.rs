@@ -52,5 +52,5 @@ fn name_parser() -> impl TypedValueParser<Value = EntryName> {
 
 /// JSON has no strings of other bytes than UTF-8.
 pub(crate) fn hex_unless_utf8(name: &[u8]) -> Option<String> {
-    std::str::from_utf8(name).is_err().then(|| name.iter().map(|byte| format!("{byte:02x}")).collect())
+    std::str::from_utf8(name).is_err().then(|| hex_simd::encode_to_string(name, hex_simd::AsciiCase::Lower))
 }

@@ -69,11 +69,7 @@ pub(super) fn read_map(path: &Path) -> anyhow::Result<CrushMap> {
     if CrushMap::is_binary(&bytes) {
         return CrushMap::from_binary(&bytes).with_context(|| format!("decode the map {}", path.display()));
     }
-    // Names are ASCII, so bytes of a legacy encoding can only be in comments, or are reported by the parser.
-    let legacy = || (!bytes.contains(&0)).then(|| String::from_utf8_lossy(&bytes).into_owned());
     let text = protocol::text::decode(&bytes)
-        .ok()
-        .or_else(legacy)
         .with_context(|| format!("{} is neither text nor a map in Ceph's binary form", path.display()))?;
     CrushMap::parse_text(&text).with_context(|| format!("parse the map {}", path.display()))
 }
@@ -114,7 +110,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let utf16 =
             "\u{feff}# Büro\r\ndevice 3 osd.3\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for bytes in [utf16, b"# B\xfcro\rdevice 3 osd.3\r".to_vec()] {
+        for bytes in [utf16, "# Büro\rdevice 3 osd.3\r".into()] {
             fs::write(&file, bytes).expect("written");
             assert_eq!(read_map(file.path()).expect("a map").item_id("osd.3"), Some(3));
         }

@@ -82,7 +82,7 @@ fn parse_owner(text: &str) -> Result<(u32, u32), String> {
 fn random_hex<const BYTES: usize>() -> anyhow::Result<String> {
     let mut bytes = [0; BYTES];
     getrandom(&mut bytes, GetRandomFlags::empty()).context("cannot get random numbers")?;
-    Ok(bytes.map(|byte| format!("{byte:02x}")).concat())
+    Ok(hex_simd::encode_to_string(bytes, hex_simd::AsciiCase::Lower))
 }
 
 /// A key for all buckets, whose files belong to this process's user.

@@ -20,7 +20,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 pub(crate) fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 #[derive(Debug, Subcommand)]

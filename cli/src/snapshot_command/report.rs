@@ -17,7 +17,6 @@ use std::ffi::OsStr;
 use std::io::{BufWriter, Write as _, stdout};
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, UNIX_EPOCH};
-use unicode_width::UnicodeWidthStr as _;
 
 pub(super) fn time(seconds: i64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs()))
@@ -46,18 +45,7 @@ pub(super) fn print_table<const N: usize>(
     heading: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> Result<()> {
-    let rows: Vec<_> = [heading.map(str::to_owned)].into_iter().chain(rows).collect();
-    let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].width()).max().unwrap_or(0));
-    for row in &rows {
-        let padded = row
-            .iter()
-            .zip(widths)
-            .take(N - 1)
-            .map(|(cell, width)| format!("{cell}{}", " ".repeat(width + 2 - cell.width())));
-        writeln!(stdout(), "{}{}", padded.collect::<String>(), row[N - 1])?;
-    }
-    Ok(())
+    Ok(writeln!(stdout(), "{}", crate::table::table(heading, rows))?)
 }
 
 pub(super) async fn list(command: &List, catalog: &Catalog) -> Result<()> {

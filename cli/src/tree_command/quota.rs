@@ -190,18 +190,14 @@ fn as_json(Report { directory, path, totals, limits, .. }: &Report) -> Value {
 }
 
 fn table(reports: &[Report]) -> String {
-    let line = |[used, limit, inodes, most, path]: [&str; 5]| {
-        format!("{used:>10} {limit:>10} {inodes:>10} {most:>10}  {path}")
-    };
     let row = |Report { directory, path, totals, limits, .. }: &Report| {
-        line([
-            &status_text::bytes(totals.bytes),
-            &limits.bytes.map_or("none".into(), status_text::bytes),
-            &totals.inodes().to_string(),
-            &limits.inodes.map_or("none".into(), |limit| limit.to_string()),
-            &path.as_ref().map_or(format!("(inode {directory})"), |path| escape(path).to_string()),
-        ])
+        [
+            status_text::bytes(totals.bytes),
+            limits.bytes.map_or("none".into(), status_text::bytes),
+            totals.inodes().to_string(),
+            limits.inodes.map_or("none".into(), |limit| limit.to_string()),
+            path.as_ref().map_or(format!("(inode {directory})"), |path| escape(path).to_string()),
+        ]
     };
-    let heading = line(["bytes", "limit", "inodes", "limit", "directory"]);
-    std::iter::once(heading).chain(reports.iter().map(row)).collect::<Vec<_>>().join("\n")
+    crate::table::table([">bytes", ">limit", ">inodes", ">limit", "directory"], reports.iter().map(row))
 }

@@ -38,19 +38,21 @@ pub(super) fn stat_text(stat: &Stat, acl: &[Acl]) -> String {
 
 /// A header and one row per znode.
 pub(super) fn table(rows: &[(&str, Stat)]) -> String {
-    let mut text = format!(
-        "{:>7} {:>8} {:>7} {:<24} {:<9} NAME\n",
-        "VERSION", "CHILDREN", "BYTES", "MODIFIED", "EPHEMERAL"
-    );
-    for (name, stat) in rows {
-        let Stat { version, num_children, data_length, .. } = stat;
-        let (modified, ephemeral) = (time(stat.mtime), if stat.ephemeral_owner == 0 { "no" } else { "yes" });
-        text += &format!(
-            "{version:>7} {num_children:>8} {data_length:>7} {modified:<24} {ephemeral:<9} {}\n",
-            escape(name)
-        );
-    }
-    text
+    let cells = |(name, stat): &(&str, Stat)| {
+        let ephemeral = if stat.ephemeral_owner == 0 { "no" } else { "yes" };
+        [
+            stat.version.to_string(),
+            stat.num_children.to_string(),
+            stat.data_length.to_string(),
+            time(stat.mtime).to_string(),
+            ephemeral.to_owned(),
+            escape(name).to_string(),
+        ]
+    };
+    crate::table::table(
+        [">VERSION", ">CHILDREN", ">BYTES", "MODIFIED", "EPHEMERAL", "NAME"],
+        rows.iter().map(cells),
+    ) + "\n"
 }
 
 pub(super) fn stat_json(path: &str, stat: &Stat) -> Value {
@@ -69,8 +71,8 @@ pub(super) fn data_json(path: &str, data: Option<&[u8]>, stat: &Stat) -> Value {
     match data.map(std::str::from_utf8).transpose() {
         Ok(text) => object["data"] = json!(text),
         Err(_) => {
-            let digits = data.unwrap_or_default().iter().map(|byte| format!("{byte:02x}"));
-            object["data_hex"] = json!(digits.collect::<String>());
+            let digits = hex_simd::encode_to_string(data.unwrap_or_default(), hex_simd::AsciiCase::Lower);
+            object["data_hex"] = json!(digits);
         }
     }
     object

@@ -162,9 +162,7 @@ impl Disk for OsDisk {
     }
 
     fn random(&self) -> io::Result<[u8; 16]> {
-        let mut bytes = [0; 16];
-        File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-        Ok(bytes)
+        Ok(protocol::random_bytes())
     }
 }
 

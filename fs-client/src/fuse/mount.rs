@@ -309,11 +309,8 @@ pub(crate) fn connection_of((major, minor): (u32, u32)) -> u32 {
 
 /// Whether this process may call mount(2). Otherwise it mounts and unmounts through [`FUSERMOUNT`].
 pub fn is_privileged() -> bool {
-    const CAP_SYS_ADMIN: u64 = 1 << 21;
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let effective =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-    effective.is_none_or(|capabilities| capabilities & CAP_SYS_ADMIN != 0)
+    rustix::thread::capabilities(None)
+        .is_ok_and(|sets| sets.effective.contains(rustix::thread::CapabilitySet::SYS_ADMIN))
 }
 
 /// Takes the topmost mount on `mountpoint` away, whatever it is. Works on dead mounts.

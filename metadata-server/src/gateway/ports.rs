@@ -2,7 +2,6 @@
 
 use super::{Gateway, ZooKeeperOptions, socket, tls};
 use crate::node::Node;
-use crate::quorum::storage::random_bytes;
 use protocol::MetadataServerId;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::RefCell;

@@ -20,7 +20,7 @@ use super::disk::Disk;
 use super::driver::{CatchUps, Driver, Files, Space};
 use super::error::StorageError;
 use super::state_machine::SNAPSHOT_CHUNK_BYTES_MAX;
-use super::storage::{Storage, current_state_id, random_bytes};
+use super::storage::{Storage, current_state_id};
 use super::transport::Network;
 
 /// The longest transaction: it must fit into a frame of the transport together with its neighbours' headers.
@@ -178,7 +178,7 @@ impl Quorum {
         let state_id = current_state_id(&record);
         let Storage { path, directory, stream, entries, lock, log_options, .. } = storage;
         let recovered = zab::Recovered { record, log: entries, applied };
-        let seed = u64::from_le_bytes(random_bytes()?);
+        let seed = u64::from_le_bytes(protocol::random_bytes());
         let peer = Peer::new(config.zab.clone(), recovered, 0, seed)?;
         let disk = Disk::start(directory.clone(), stream, log_options.segment_bytes, lock)?;
         let hints = config.peers.clone();

@@ -176,7 +176,7 @@ impl Storage {
                 // A server that forgot what it promised must not be mistaken for a new one.
                 return Err(no_record(path));
             }
-            let uuid = DataUuid(u128::from_le_bytes(random_bytes()?));
+            let uuid = DataUuid(u128::from_le_bytes(protocol::random_bytes()));
             Ok(Record::fresh(uuid, membership()))
         };
         let FoundStream { record_file, log, entries, damage } =
@@ -491,13 +491,4 @@ pub(super) fn remove_states(directory: &Path, is_needed: impl Fn(u64) -> bool) {
             tracing::warn!("Cannot remove the superseded state {}: {error}.", entry.path().display());
         }
     }
-}
-
-/// Random bytes of the operating system.
-pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], StorageError> {
-    let mut bytes = [0; N];
-    let source = "/dev/urandom";
-    let mut file = File::open(source).map_err(StorageError::io("open", source))?;
-    file.read_exact(&mut bytes).map_err(StorageError::io("read", source))?;
-    Ok(bytes)
 }

@@ -88,13 +88,11 @@ pub(super) fn generate_key() -> Result<rcgen::KeyPair, IdentityError> {
 }
 
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex_simd::encode_to_string(bytes, hex_simd::AsciiCase::Lower)
 }
 
 pub(crate) fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digits: Vec<u32> = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
-    (digits.len() == 2 * N)
-        .then(|| std::array::from_fn(|at| (digits[2 * at] * 16 + digits[2 * at + 1]) as u8))
+    hex_simd::decode_to_vec(text).ok()?.try_into().ok()
 }
 
 /// When a certificate (DER) ends, in seconds since 1970.

@@ -41,7 +41,7 @@ impl ClusterId {
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&certificate::to_hex(&self.0))
     }
 }
 
@@ -59,11 +59,7 @@ impl FromStr for ClusterId {
             what: format!("the cluster id '{text}'"),
             why: "it is not 32 hexadecimal digits".to_owned(),
         };
-        if text.len() != 32 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return Err(wrong());
-        }
-        let number = u128::from_str_radix(text, 16).map_err(|_| wrong())?;
-        Ok(ClusterId(number.to_be_bytes()))
+        certificate::from_hex(text).map(ClusterId).ok_or_else(wrong)
     }
 }
 
@@ -173,7 +169,7 @@ pub struct Fingerprint(pub [u8; 32]);
 
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&certificate::to_hex(&self.0))
     }
 }
 

@@ -11,6 +11,7 @@
 use super::uri::Claim;
 use super::{Fingerprint, IdentityError, Role, from_hex};
 use crate::access::Scope;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Terms {
@@ -68,21 +69,14 @@ fn malformed(why: impl Into<String>) -> IdentityError {
 }
 
 fn encode(path: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
-    path.bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
-        .collect()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'_').remove(b'-');
+    utf8_percent_encode(path, ESCAPED).to_string()
 }
 
+/// `None` unless `text` is what [`encode`] makes.
 fn decode(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, plain) = part.split_at_checked(2)?;
-        bytes.extend(from_hex::<1>(digits)?);
-        bytes.extend(plain.as_bytes());
-    }
-    String::from_utf8(bytes).ok()
+    let path = percent_decode_str(text).decode_utf8().ok()?;
+    (encode(&path) == text).then(|| path.into_owned())
 }
 
 #[cfg(test)]

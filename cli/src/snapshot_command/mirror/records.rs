@@ -40,8 +40,8 @@ impl Place {
     /// Symbolic links are not resolved, because they may be on a disk that is not mounted.
     pub(super) fn of(target: &Path) -> Result<Self> {
         let path: PathBuf = std::path::absolute(target)?.components().collect();
-        let host = std::fs::read("/proc/sys/kernel/hostname").unwrap_or_default();
-        Ok(Self([host.trim_ascii(), b":", path.as_os_str().as_encoded_bytes()].concat()))
+        let host = crate::machine::host_name();
+        Ok(Self([host.as_bytes(), b":", path.as_os_str().as_encoded_bytes()].concat()))
     }
 
     pub(in crate::snapshot_command) fn of_job(name: impl std::fmt::Display) -> Self {

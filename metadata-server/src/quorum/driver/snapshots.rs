@@ -12,7 +12,7 @@ use crate::disk_layer::{RowSource, StateFile};
 use crate::quorum::error::StorageError;
 use crate::quorum::snapshot::{self, Reception, SnapshotError};
 use crate::quorum::state_machine::{SnapshotSource, StateError, StateMachine};
-use crate::quorum::storage::{random_bytes, remove_states, state_path};
+use crate::quorum::storage::{remove_states, state_path};
 use crate::quorum::transfer::{self, Offer};
 
 pub(super) struct Sending {
@@ -73,7 +73,7 @@ impl Driver {
         };
         let zxid = source.zxid();
         // Never 0, which names the state that began empty.
-        let id = u64::from_le_bytes(random_bytes()?) | 1;
+        let id = u64::from_le_bytes(protocol::random_bytes()) | 1;
         tracing::info!(
             "Sending a snapshot at {zxid} to metadata server {to}, which is too far behind for the log."
         );
