@@ -71,6 +71,7 @@ struct Shown<'a> {
 impl<'a> Shown<'a> {
     fn new(setting: &Setting, values: &'a Values) -> Self {
         let Setting { name, default, accepted, description, .. } = *setting;
+        let default = setting.initial().unwrap_or(default);
         let (value, is_set) = (values.get(setting), values.is_set(setting));
         Self { name, value, default, is_set, accepted, description }
     }
@@ -102,7 +103,10 @@ impl ConfigCommand {
 impl Common {
     fn change(&self, setting: &'static Setting, value: Option<String>) -> anyhow::Result<()> {
         configure(&self.client, setting, value.as_deref())?;
-        let values: Values = value.map(|value| (setting, value)).into_iter().collect();
+        let values = match value {
+            Some(value) => Values::from_iter([(setting, value)]),
+            None => read(&self.client)?,
+        };
         let shown = Shown::new(setting, &values);
         self.print(&shown, &format!("{} is {} ({})", shown.name, shown.value, shown.description))
     }

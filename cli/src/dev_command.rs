@@ -90,6 +90,7 @@ impl DevCommand {
         config.options.allow_other = is_privileged();
         let options =
             OptionList::new(self.options.iter().map(String::as_str), false).for_mount(&mut config)?;
+        config.cache.mode = config.cache.mode.or(self.cache);
         mount_command::print_warnings(&options.warnings);
         crate::network_flags::apply_mount_option(options.network_threads.as_deref())?;
         self.metrics.or_option(options.metrics_listen.as_deref())?.serve()?;

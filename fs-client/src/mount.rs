@@ -210,6 +210,8 @@ impl Session {
         }
         let (mode, chosen_by) = match cache.mode {
             Some(mode) => (mode, "mount options"),
+            // The kernel does not pass `sync` on to it.
+            None if !crate::fuse::mount::is_privileged() => (CacheMode::Strict, "an ordinary user's mount"),
             None => (default_cache_mode(settings.of(CACHE)).map_err(RunError::Cluster)?, "cluster setting"),
         };
         tracing::info!(chosen_by, "cache={mode}");

@@ -56,6 +56,10 @@ pub const CONVERSION_SHARE: &str = "conversion_share";
 /// The longest value of [`TRASH`].
 const TRASH_MAX: Duration = Duration::from_secs(3650 * 86_400);
 
+/// The settings that a new cluster stores, and that a reset stores again. [`Setting::default`] is what their absence means.
+pub const INITIAL: [(&str, &str); 4] =
+    [(CACHE, "full"), (FUSEBLK, "on"), (BACKUP_INTERVAL, "1h"), (PG_AUTOSCALE, "on")];
+
 /// Every setting, by name.
 pub const SETTINGS: &[Setting] = &[
     Setting {
@@ -229,7 +233,7 @@ pub const SETTINGS: &[Setting] = &[
 pub struct Setting {
     /// Lower case, with `_` between words.
     pub name: &'static str,
-    /// Its value until one is set.
+    /// Its value while none is stored. That never changes, so that existing clusters and restored backups do not.
     pub default: &'static str,
     /// The values that it takes, for people.
     pub accepted: &'static str,
@@ -268,6 +272,11 @@ impl Setting {
         let wanted = name.trim().replace('-', "_");
         let found = SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(&wanted));
         found.ok_or_else(|| SettingError::Unknown(name.to_owned()))
+    }
+
+    /// Its value in [`INITIAL`].
+    pub fn initial(&self) -> Option<&'static str> {
+        INITIAL.iter().find(|(name, _)| *name == self.name).map(|(_, value)| *value)
     }
 
     /// The form in which a value is stored and shown.
@@ -436,6 +445,9 @@ mod tests {
         for setting in SETTINGS {
             assert_eq!(Setting::named(setting.name).map(|found| found.name), Ok(setting.name));
             assert_eq!(setting.canonical(setting.default).as_deref(), Ok(setting.default));
+        }
+        for (name, value) in INITIAL {
+            assert_eq!(Setting::named(name).unwrap().canonical(value).as_deref(), Ok(value));
         }
     }
 

@@ -51,7 +51,7 @@ pub(crate) enum Order {
     Leave,
     Maintain(String, bool),
     Enable(Enabling),
-    Configure(&'static str, &'static str),
+    Configure(&'static str, Option<&'static str>),
     BackedUp,
     CancelStop,
     /// Stores the successor of the authority.

@@ -180,7 +180,7 @@ pub(crate) enum Request {
     Access(access::Request),
     Monitor(monitor::Request),
     /// Gives a setting a value, in a session of its own.
-    Configure(&'static str, &'static str),
+    Configure(&'static str, Option<&'static str>),
 }
 
 /// Whom a request goes to, and for how long.

@@ -237,7 +237,7 @@ async fn send(endpoint: &Endpoint, servers: &[SocketAddr], request: Request, rea
             let znodes = Znodes::connect_as(endpoint.clone(), servers.to_vec(), "(zabfs bootstrap)")
                 .await
                 .map_err(failure)?;
-            let changed = timeout(limit, znodes.session().configure(setting, Some(value))).await;
+            let changed = timeout(limit, znodes.session().configure(setting, value)).await;
             znodes.close().await;
             changed.map_err(|_| "no metadata leader answers; see 'zabfs status'")?.map_err(failure)?;
             Reply::Meta(MetaReply::Done)

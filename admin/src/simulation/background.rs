@@ -19,7 +19,7 @@ impl Simulation {
     }
 
     fn configure(self: &Rc<Self>, name: &'static str, value: &'static str) {
-        self.on(0, |facts| facts.cluster().order(Order::Configure(name, value)));
+        self.on(0, |facts| facts.cluster().order(Order::Configure(name, Some(value))));
         self.settle();
     }
 
@@ -138,7 +138,7 @@ fn two_disks_swap_their_mountpoints() {
 #[test]
 fn machines_take_turns_for_a_new_setting() {
     let simulation = Simulation::cluster(3);
-    simulation.on(0, |facts| facts.cluster().order(Order::Configure(METRICS_PORT, "9700")));
+    simulation.on(0, |facts| facts.cluster().order(Order::Configure(METRICS_PORT, Some("9700"))));
     let switched = || {
         simulation
             .world

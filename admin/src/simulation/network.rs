@@ -215,7 +215,7 @@ impl Connection {
                 )?;
                 let changed = ensemble.call(
                     connection,
-                    call::Request::Configure { name: name.into(), value: Some(value.into()) },
+                    call::Request::Configure { name: name.into(), value: value.map(Into::into) },
                 );
                 ensemble.meta(connection, MetaRequest::CloseSession).and(changed)
             }

@@ -250,9 +250,6 @@ impl Arguments {
             tokio::time::sleep(CONNECT_PAUSE).await;
         };
         if client.metadata(&self.root).await.is_err_and(|error| error.errno() == libc::ENOENT) {
-            let (servers, identity) =
-                (format!("--metadata={}", access.servers), format!("--identity={}", dir.path().display()));
-            self.zabfs(&["config", "set", &servers, &identity, "cache", "full"]).await?;
             let parent = Path::new(&self.root).parent().context("--root must be a directory below /")?;
             client.with_credentials(Credentials::new(0, 0).umask(0o022)).create_dir_all(parent).await?;
             // Users of other mounts do not enter the volumes.

@@ -144,10 +144,6 @@ fn up(dir: &Path, options: Options, cache: Option<CacheMode>) -> anyhow::Result<
     let cluster = if is_new { Cluster::create(dir, &options)? } else { Cluster::open(dir)? };
     options.settings.zookeeper_port.map_or(Ok(()), |port| cluster.set_zookeeper_port(port))?;
     cluster.start_all()?;
-    // The binary may be an older one, which lacks the setting.
-    if is_new && let Err(error) = cluster.configure("fuseblk", "on") {
-        eprintln!("scripts/cluster: sync and umount will not wait for mounts: {error:#}");
-    }
     cache.map_or(Ok(()), |mode| cluster.configure("cache", mode.name()))
 }
 

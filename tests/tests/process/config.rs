@@ -44,15 +44,15 @@ fn settings(scene: &Scene) -> anyhow::Result<()> {
     refused("config set cache", "needs a value")?;
     refused("config set cache=full strict", "one too many")?;
     refused(&format!("config set cache full {client}"), "only administrators")?;
-    ensure!(run("config get cache")? == "strict\n", "the default");
+    ensure!(run("config get cache")? == "strict\n", "the test's setting");
 
     run("config set Cache=FULL\r")?;
     ensure!(run(&format!("config get cache {client}"))? == "full\n", "what a client reads");
     let all = shown("config list --json")?;
     let fields = ["name", "value", "default", "is_set"].map(|field| all[0][field].clone());
-    ensure!(fields == [json!("cache"), json!("full"), json!("strict"), json!(true)], "{all}");
+    ensure!(fields == [json!("cache"), json!("full"), json!("full"), json!(true)], "{all}");
     let list = run("config list")?;
-    let is_listed = |line: &str| line.split_whitespace().take(3).eq(["cache", "full", "strict"]);
+    let is_listed = |line: &str| line.split_whitespace().take(3).eq(["cache", "full", "full"]);
     ensure!(list.lines().any(is_listed), "{list}");
 
     let after = scene.mount(&cluster, "after")?;
@@ -66,17 +66,23 @@ fn settings(scene: &Scene) -> anyhow::Result<()> {
         run(&format!("mount -o remount,{option} {}", before.display()))?;
     }
 
-    ensure!(shown("config reset cache --json")?["is_set"] == false, "the reply to a reset");
-    let reset = shown("config get cache --json")?;
-    ensure!(reset["value"] == "strict" && reset["is_set"] == false, "{reset}");
-    ensure_mode(&scene.mount_with(&cluster, "chosen", "cache=full")?, "full")
+    run("config set cache strict")?;
+    ensure_mode(&scene.mount_with(&cluster, "chosen", "cache=full")?, "full")?;
+    for line in ["config reset cache --json", "config get cache --json"] {
+        let reset = shown(line)?;
+        ensure!(reset["value"] == "full" && reset["is_set"] == true, "{line}: {reset}");
+    }
+    // Only joined machines make scheduled backups.
+    let reset = shown("config reset metadata_backup_interval --json")?;
+    ensure!(reset["value"] == "off" && reset["is_set"] == false, "{reset}");
+    Ok(())
 }
 
 /// The flag changes the cluster's setting, and `-o cache` only the mount.
 fn dev(scene: &Scene) -> anyhow::Result<()> {
     let (mnt, log) = (scene.scratch("mnt")?, scene.dir().join("dev.log"));
-    let rounds: [(&[&str], _); 3] =
-        [(&["--cache", "full"], "full"), (&["-o", "cache=strict"], "strict"), (&[], "full")];
+    let rounds: [(&[&str], _); 4] =
+        [(&[], "full"), (&["--cache", "strict"], "strict"), (&["-o", "cache=full"], "full"), (&[], "strict")];
     for (arguments, mode) in rounds {
         let mut command = Command::new(programs::zabfs_binary()?);
         command.arg("dev").arg("--mount").arg(&mnt).arg("--dir").arg(scene.dir().join("dev")).args(arguments);

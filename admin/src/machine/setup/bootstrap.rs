@@ -9,7 +9,7 @@ use crate::machine::{certificates, service};
 use crate::plan::{Catch as _, Facts, Plan, Procedure, action, enter};
 use protocol::access::{AuthorityPem, Enabling, Holder, TokenTerms};
 use protocol::identity::Role;
-use protocol::settings::{BACKUP_INTERVAL, CACHE, FUSEBLK};
+use protocol::settings::BACKUP_INTERVAL;
 use protocol::transport::{Host, HostPort};
 use protocol::version::{self, Version};
 use std::net::{IpAddr, SocketAddr};
@@ -101,15 +101,8 @@ impl Bootstrap {
     }
 
     fn form(&self, facts: &Facts) -> Plan {
-        let configure = |name, value| {
-            facts
-                .cluster()
-                .order(Order::Configure(name, value))
-                .during(format_args!("cannot change '{name}'"))
-        };
         service::until_all_serve(facts)?;
-        configure(CACHE, "full")?;
-        configure(FUSEBLK, "on")?;
+
         let mut enabling = Enabling {
             authority: authority(facts)?,
             issued: self.holders().into(),
@@ -118,7 +111,10 @@ impl Bootstrap {
         };
         facts.cluster().order(Order::Enable(enabling))?;
         // A backup from before would lack the authority.
-        configure(BACKUP_INTERVAL, "1h")
+        facts
+            .cluster()
+            .order(Order::Configure(BACKUP_INTERVAL, None))
+            .during(format_args!("cannot change '{BACKUP_INTERVAL}'"))
     }
 
     fn report(&self, facts: &Facts) -> Plan {

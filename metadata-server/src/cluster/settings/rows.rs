@@ -1,7 +1,7 @@
 //! Cluster settings: one row of the system table for each that is set.
 
 use super::version::cluster_version;
-use crate::cluster::{Context, Transaction, machines};
+use crate::cluster::{Transaction, access, machines};
 use crate::replica::ClientId;
 use crate::state::key::{self, Key};
 use crate::state::{Result, StoreError, View, encode, load};
@@ -59,11 +59,14 @@ pub(crate) fn values(view: &dyn View) -> std::result::Result<Values, StoreError>
     SETTINGS.iter().filter_map(stored).collect()
 }
 
-/// Sets a setting, or restores its default.
+/// Sets a setting, or gives it the value that a new cluster has.
 pub(crate) fn configure(txn: &mut dyn Transaction, name: &str, value: Option<&str>) -> Result<()> {
     let refused = |error: SettingError| MetaError::Refused(error.to_string());
     let setting = Setting::named(name).map_err(refused)?;
-    match value {
+    // Only joined machines make scheduled backups.
+    let applies =
+        setting.name != protocol::settings::BACKUP_INTERVAL || access::authority(txn.draft())?.is_some();
+    match value.or(setting.initial().filter(|_| applies)) {
         Some(_) if setting.since > cluster_version(txn.draft())? => {
             let (name, since) = (setting.name, setting.since);
             let why = format!(

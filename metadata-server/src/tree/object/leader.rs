@@ -179,7 +179,7 @@ fn admit_objects(
     let inodes = cx.replica.stored(inodes)?;
     inodes.iter().try_for_each(|inode| leases::check_change(cx, session, Subjects::inode(*inode)))?;
     match (op, inodes.get(1)) {
-        (Op::DeleteBucket, Some(bucket)) => leases::recall_below(cx, *bucket, Deferrals::All),
+        (Op::DeleteBucket, Some(bucket)) => leases::recall_below(cx, *bucket, Deferrals::All).map(drop),
         _ => Ok(()),
     }
 }

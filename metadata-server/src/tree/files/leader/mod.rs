@@ -11,7 +11,7 @@ use crate::tree::leases::{self, Subjects};
 use crate::tree::pipeline::{self, Growth, Query, Sender};
 use crate::tree::{Context, Flow, Step, sessions};
 use protocol::meta::{MetaError, MetaReply, MetaResponse, Push, ReadAnswer, ReadOp, Space, WriteOp};
-use protocol::settings::PG_AUTOSCALE;
+use protocol::settings::INITIAL;
 use protocol::{Errno, InodeId, Revision, SessionId};
 
 impl Query for ReadOp {
@@ -165,7 +165,7 @@ pub(crate) fn form_cluster(cx: &mut Context<'_>) -> Option<Result<(), MetaError>
     let result = cx.propose(|prep| {
         prep.bootstrap(size)?;
         raise_version(prep, version)?;
-        configure(prep, PG_AUTOSCALE, Some("on"))
+        INITIAL.iter().try_for_each(|(name, _)| configure(prep, name, None))
     });
     Some(result)
 }
