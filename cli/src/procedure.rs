@@ -85,7 +85,6 @@ impl Operator for Terminal {
                     (*since, *told) = (Instant::now(), why);
                 }
             }
-            _ => {}
         }
     }
 

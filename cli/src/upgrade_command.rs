@@ -119,7 +119,7 @@ mod tests {
             version.release = release.to_owned();
             Process { kind, id, address: None, version: Some(version) }
         };
-        let mut versions = Versions {
+        let versions = Versions {
             cluster: 22,
             target: 23,
             processes: vec![

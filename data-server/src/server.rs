@@ -17,7 +17,7 @@ use protocol::data::DataRequest;
 use protocol::data_call::DataCall;
 use protocol::identity::{Identity, Role, Roles};
 use protocol::transport::rpc::{ServeLimits, serve_rpc};
-use protocol::transport::{Connection, Endpoint, Resolver, TransportConfig, is_own_address};
+use protocol::transport::{Connection, Endpoint, TransportConfig, is_own_address};
 use protocol::{DataServerId, StoreUuid, channel_kind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::RefCell;

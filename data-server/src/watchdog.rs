@@ -6,7 +6,7 @@
 use crate::config::DataServerConfig;
 use crate::driver::session;
 use protocol::identity::{Identity, Roles};
-use protocol::transport::{Endpoint, Resolver, TransportConfig};
+use protocol::transport::{Endpoint, TransportConfig};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};

@@ -125,7 +125,7 @@ impl ZabFs {
             }
             let operations = self.waiting.stats().operations.clone();
             let files = nodes.into_iter().map(|(node, load)| (self.inode(node), load.per_second(interval)));
-            let mut activity = Activity {
+            let activity = Activity {
                 operations: operations.rates_since(&earlier, interval),
                 files: monitor::busiest(files),
             };

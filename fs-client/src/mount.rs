@@ -6,21 +6,18 @@
 
 use crate::connection::{self, Connection};
 use crate::early_mount::EarlyMount;
-use crate::exclusive::Exclusive;
 use crate::fs::{FsConfig, PAGES_PATIENCE, WriteThroughScope, ZabFs};
 use crate::fuse::mount::unmount;
 use crate::fuse::{Dispatcher, Ended, Mount, MountError, Unmount, Waiting};
 use crate::meta::MetaConfig;
-use crate::mount_flags::FlagChanges;
-use crate::mount_options::{CacheMode, CacheOptions, MountConfig};
+use crate::mount_options::{CacheMode, MountConfig};
 use crate::os;
-use crate::snapshot::JobSnapshot;
 use futures_util::future::LocalBoxFuture;
 use protocol::Errno;
 use protocol::access::is_revoked_message;
 use protocol::identity::Identity;
 use protocol::settings::{CACHE, FUSEBLK, WRITE_THROUGH};
-use protocol::transport::{Endpoint, Resolver, TransportConfig, TransportError};
+use protocol::transport::{Endpoint, TransportConfig, TransportError};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::pin;

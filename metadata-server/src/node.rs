@@ -15,7 +15,7 @@ use bytes::Bytes;
 use protocol::access::{self, AccessRefusals};
 use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
-use protocol::meta::{MetaRequest, MetaResponse, Push, Refusals};
+use protocol::meta::{MetaResponse, Push, Refusals};
 use protocol::metrics::LongestTurn;
 use protocol::metrics::Metrics;
 use protocol::transport::rpc::Responder;
@@ -169,7 +169,7 @@ pub struct Node {
 
 impl Node {
     /// A server whose state is in `file`, which `core` reads. Objects to be cut go to `trims`.
-    pub fn new(
+    pub(crate) fn new(
         core: Core<DiskLayer, Asker>,
         file: StateFile,
         mut quorum: Quorum,

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use protocol::call::Call;
 use protocol::identity::{Identity, Role, Roles};
-use protocol::meta::{MetaRequest, MetaResponse};
+use protocol::meta::MetaRequest;
 use protocol::ticket::TicketSecret;
 use protocol::transport::rpc::{Gate, Responder, ServeLimits, serve_calls};
 use protocol::transport::{Channel, Connection, Endpoint, HostPort, TransportConfig};
@@ -288,7 +288,7 @@ impl MetadataServer {
     }
 }
 
-type StateCore = Core<DiskLayer, Responder<MetaResponse>>;
+type StateCore = Core<DiskLayer, Asker>;
 
 /// Opens the state. If it is damaged and can be had again it is set aside: an empty one begins, which the log or a leader fills.
 fn open_state(

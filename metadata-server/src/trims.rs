@@ -3,13 +3,13 @@
 use crate::core::{DataCalls, TrimFailed, UNDER_WAY_MAX};
 use crate::node::Node;
 use bytes::Bytes;
-use protocol::data::{DataReply, DataRequest, DataResponse};
+use protocol::data::{DataReply, DataResponse};
 use protocol::data_call::DataCall;
 use protocol::identity::Role;
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Endpoint, Expect};
 use protocol::{DataServerId, channel_kind};
-use std::cell::{OnceCell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;

@@ -4,12 +4,12 @@
 //! [`DATA_CALLS`](crate::channel_kind::DATA_CALLS). The answer is a [`DataResponse`](crate::data::DataResponse).
 
 use crate::attr::{FileView, Truncation};
+use crate::channel_kind;
 use crate::cold::fragment::FragmentId;
 use crate::data::DataRequest;
 use crate::id::{InodeId, MapEpoch, SessionId};
 use crate::ranges::{FileRange, Stored};
 use crate::ticket::Ticket;
-use crate::{channel_kind, version};
 use serde::{Deserialize, Serialize};
 
 /// A request with what refines it.
@@ -25,7 +25,7 @@ pub struct DataCall {
 
 impl From<DataRequest> for DataCall {
     fn from(request: DataRequest) -> Self {
-        Self::new(request, channel_kind::DATA, None)
+        Self { request, form: channel_kind::DATA, versioning: None }
     }
 }
 

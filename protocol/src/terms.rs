@@ -78,12 +78,12 @@ pub struct Amount {
 
 impl Amount {
     /// Nothing.
-    pub const ZERO: Self = Self::new(0, 0);
+    pub const ZERO: Self = Self { bytes: 0, inodes: 0 };
 
     /// Combines the bytes of both, and their inodes.
     #[must_use]
     pub fn zip(self, other: Self, combine: impl Fn(u64, u64) -> u64) -> Self {
-        Self::new(combine(self.bytes, other.bytes), combine(self.inodes, other.inodes))
+        Self { bytes: combine(self.bytes, other.bytes), inodes: combine(self.inodes, other.inodes) }
     }
 
     /// The sum.

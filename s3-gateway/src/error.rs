@@ -134,7 +134,6 @@ fn of_refusal(refusal: Refusal) -> S3Error {
         Refusal::NeedsUpgrade => {
             s3_error!(NotImplemented, "This needs every server upgraded; run 'zabfs upgrade finish' then.")
         }
-        other => s3_error!(InternalError, "The metadata leader refused the request: {other:?}."),
     }
 }
 

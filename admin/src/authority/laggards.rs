@@ -6,7 +6,7 @@ use crate::event::Event;
 use crate::plan::{Facts, Plan, Wait};
 use protocol::access::rotation::{Cause, Laggard};
 use protocol::identity::TrustState;
-use protocol::text::{escape, escape_word};
+use protocol::text::escape_word;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -186,11 +186,6 @@ impl Client {
         reply!(self.monitor(monitor::Request::Overview(Query::default())).await?, monitor::Reply::Overview(overview) => overview)
     }
 
-    /// The cluster's protocol version.
-    pub(crate) async fn version(&self) -> Result<u16> {
-        reply!(self.monitor(monitor::Request::Versions).await?, monitor::Reply::Versions(versions) => versions.cluster)
-    }
-
     pub(crate) async fn rooms(&self) -> Result<BTreeMap<DataServerId, DiskRoom>> {
         reply!(self.fleet(fleet::Request::Rooms).await?, fleet::Reply::Rooms(rooms) => rooms)
     }

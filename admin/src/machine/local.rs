@@ -5,7 +5,7 @@ use super::upkeep;
 use crate::env::Env;
 use crate::error::Error;
 use crate::event::Operator;
-use crate::plan::action::{self, Service, lock_path};
+use crate::plan::action::lock_path;
 use crate::plan::{Catch as _, Facts, Plan};
 use futures_util::future::LocalBoxFuture;
 use protocol::settings::Values;

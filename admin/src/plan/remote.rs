@@ -232,11 +232,6 @@ impl<'a> Remote<'a> {
         self.fact("rooms", (), async |client, ()| Ok(client.rooms().await.unwrap_or_default()))
     }
 
-    /// The cluster's protocol version.
-    pub(crate) fn version(&self) -> Plan<u16> {
-        self.fact("version", (), async |client, ()| client.version().await).copied()
-    }
-
     pub(crate) fn overview(&self) -> Plan<&'a Overview> {
         self.fact("overview", (), async |client, ()| client.overview().await.map(|overview| *overview))
     }

@@ -1,7 +1,7 @@
 //! The metadata servers of one generation. The real [`Core`] decides; the quorum below it commits at once while a majority runs.
 
 use bytes::Bytes;
-use metadata_server::core::{Action, Broadcast, Core, CoreConfig, Now, Output};
+use metadata_server::core::{Action, Broadcast, Core, CoreConfig, Now};
 use metadata_server::quorum::PeerStatus;
 use metadata_server::state::key::{self, Key};
 use metadata_server::state::layers::View as _;
@@ -138,8 +138,8 @@ fn open(cluster: ClusterId, id: u32, rows: Rows) -> Core<Rows, ()> {
     let (id, voters, tickets) = (MetadataServerId(id), BTreeMap::new(), TicketSecret([9; 32]));
     let config =
         CoreConfig { id, cluster, voters, pool_size: 1, down_out_ms: 600_000, space_reserve: 1, tickets };
-    let mut core = Core::new(config, rows).expect("a state");
-    core
+
+    Core::new(config, rows).expect("a state")
 }
 
 impl Ensemble {
@@ -225,9 +225,6 @@ impl Ensemble {
         for _ in 0..100 {
             while let Some(action) = self.core.poll_action() {
                 match action {
-                    Action::Output(Output::Reply { response, .. }) => {
-                        answer = Some(response.map(Reply::Meta))
-                    }
                     Action::Answer { response, .. } | Action::Admit { response, .. } => {
                         answer = Some(response)
                     }
@@ -275,7 +272,7 @@ impl Ensemble {
     }
 
     pub(super) fn meta(&mut self, connection: u64, request: MetaRequest) -> Response {
-        self.core.handle_request(connection, (), request, &mut self.quorum, self.now);
+        self.core.handle_call(connection, (), request.into(), &mut self.quorum, self.now);
         self.answer()
     }
 

@@ -305,7 +305,7 @@ impl Link for Connection {
                 &Request::Monitor(monitor::Request::Status),
                 Reach::Leader(Duration::ZERO),
             )? {
-                Reply::Monitor(monitor::Reply::Status(status, codes)) => Ok((*status, Some(codes))),
+                Reply::Monitor(monitor::Reply::Status(status, codes)) => Ok((*status, codes)),
                 other => panic!("{other:?}"),
             }
         })

@@ -442,7 +442,7 @@ impl Metadata for Process {
         let rows = succession.restore_rows(backup.0.clone(), restore.now)?;
         let (generation, revision) =
             Machine::open(rows.clone()).map(|new| (new.map().generation, new.progress().revision)).unwrap();
-        let mut mark = Mark {
+        let mark = Mark {
             restored_at: generation.revision,
             generation: generation.number,
             revision,

@@ -506,7 +506,7 @@ fn only_its_certificate_or_an_administrator_takes_a_store_that_has_kept_up() {
     simulation.settle();
     for name in ["n2.data-2", "unknown.data-2"] {
         let refusal = simulation.on(2, |facts| {
-            let mut adoption = Adoption {
+            let adoption = Adoption {
                 server: 2,
                 certificate: name.into(),
                 owner: facts.cluster().sender()?.name.clone(),

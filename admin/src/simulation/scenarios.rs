@@ -95,7 +95,7 @@ impl Simulation {
     }
 
     pub(super) fn token(self: &Rc<Self>, system: usize, lifetime_s: Option<u64>) -> Token {
-        let mut terms = TokenTerms {
+        let terms = TokenTerms {
             roles: vec![Role::Metadata, Role::Data, Role::Client],
             uses: 1,
             ttl_s: 3600,

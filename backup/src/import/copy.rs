@@ -18,7 +18,7 @@ use fs_client::meta::znodes::Znodes;
 use futures_util::{StreamExt as _, stream};
 use protocol::meta::POOL_XATTR;
 use protocol::quota::LimitsChange;
-use protocol::snapshot::{Property, Reply, Request};
+use protocol::snapshot::{Property, Request};
 use protocol::znode::Lifetime;
 use protocol::znode::export::Step;
 use protocol::{Errno, InodeId};

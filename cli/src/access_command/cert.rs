@@ -89,7 +89,7 @@ async fn list(listing: &Listing) -> anyhow::Result<()> {
     let mut names: BTreeSet<String> = all.iter().map(|holder| holder.name.clone()).collect();
     for name in admin.status().await?.sessions.into_iter().map(|session| session.certificate) {
         if let Some(machine) = machine_of(&name).filter(|_| names.insert(name.clone())) {
-            let mut holder = Holder { machine: Some(machine.to_owned()), name, ..Holder::default() };
+            let holder = Holder { machine: Some(machine.to_owned()), name, ..Holder::default() };
             all.push(holder);
         }
     }

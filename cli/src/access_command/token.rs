@@ -150,7 +150,7 @@ async fn enable(client: &ClientArguments) -> anyhow::Result<()> {
         Authority::open(&dir.join("ca")).context("run this where 'zabfs init' made the cluster")?;
     let mut enabling = Enabling::default();
     for (role, id, name) in init_command::issued(&dir)? {
-        let mut holder = Holder { role: Some(role), id, name, ..Holder::default() };
+        let holder = Holder { role: Some(role), id, name, ..Holder::default() };
         enabling.issued.push(holder);
     }
     let servers = enabling.issued.iter().filter(|holder| holder.role.is_some_and(Role::is_server));

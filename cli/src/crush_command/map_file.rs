@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn a_map_is_read_in_any_common_encoding() {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        let utf16 =
+        let utf16: Vec<u8> =
             "\u{feff}# Büro\r\ndevice 3 osd.3\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [utf16, "# Büro\rdevice 3 osd.3\r".into()] {
             fs::write(&file, bytes).expect("written");

@@ -53,7 +53,7 @@ impl NbdCommand {
             self.name.as_ref().is_none_or(|name| (1..=SERVER_BYTES_MAX).contains(&name.len())),
             "--name has 1 to {SERVER_BYTES_MAX} bytes"
         );
-        let mut options = Options {
+        let options = Options {
             name: self.name.clone().or_else(|| self.default_name()),
             requires_disconnect: self.name.is_some(),
             tls: self.flags.tls(self.listen, self.tls_ca.clone())?,

@@ -97,7 +97,7 @@ impl S3Command {
         if let Some(Subcommands::Key(command)) = self.command {
             return command.run();
         }
-        let mut options = Options {
+        let options = Options {
             tls: self.flags.tls(self.listen, None)?,
             upload_expiry: Duration::from_secs(self.upload_expiry.into()),
             domains: self.domain.clone(),

@@ -4,7 +4,6 @@ mod arguments;
 pub(crate) mod background;
 mod supervisor;
 
-use crate::{procedure, runtime};
 use admin::DEFAULT_DIR;
 use anyhow::anyhow;
 use clap::Args;

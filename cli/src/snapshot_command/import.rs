@@ -51,9 +51,8 @@ impl Import {
             Event::Notice(path, notice) => {
                 progress.eprint(&format!("zabfs: warning: {mirror}/{path}: {notice}"))
             }
-            _ => {}
         };
-        let mut options = Options { is_dry: self.dry_run, may_be_unmarked: self.unmarked };
+        let options = Options { is_dry: self.dry_run, may_be_unmarked: self.unmarked };
         let imported = backup::import::run(
             (&client, &catalog.znodes),
             [&self.mirror, as_path(&place)],

@@ -140,7 +140,6 @@ pub(super) async fn diff(command: &Diff, catalog: &Catalog) -> Result<()> {
             Change::Removed(path) => ('-', "removed", None, path),
             Change::Renamed(from, path) => ('R', "renamed", Some(from), path),
             Change::Modified(path) => ('M', "modified", None, path),
-            _ => bail!(WRONG_KIND),
         };
         let is_directory = kind == FileKind::Directory;
         if command.json {

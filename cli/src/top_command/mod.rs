@@ -53,7 +53,7 @@ impl TopCommand {
     pub(crate) fn run(self) -> anyhow::Result<ExitCode> {
         let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
         runtime::block_on_local(async {
-            let mut query = Query { files: true, ..Query::default() };
+            let query = Query { files: true, ..Query::default() };
             let sampler = Sampler::new(&self.client, query)?;
             if has_terminal && self.count.is_none() && !self.json {
                 self.fill_screen(sampler).await?;

@@ -122,7 +122,7 @@ impl View {
             Some(Row { session: Some(session.session.0), ..Row::timed(name, *load, stats) })
         });
         let operations = overview.operations.iter().map(|(name, stats)| {
-            let mut load = Load {
+            let load = Load {
                 requests: stats.count(),
                 read_bytes: if name == READ { stats.bytes() } else { 0 },
                 written_bytes: if name == WRITE { stats.bytes() } else { 0 },

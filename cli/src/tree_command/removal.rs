@@ -112,7 +112,7 @@ mod tests {
             };
             let entry =
                 Entry::new(id as u64, format!("/t/{path}").trim_end_matches('/').into(), &attr, time, 60);
-            (entry, (*run > 0).then(|| (SessionId(1), Removal { run: *run, motive: *motive })))
+            (entry, (*run > 0).then_some((SessionId(1), Removal { run: *run, motive: *motive })))
         };
         let entries: Vec<Removed> = steps.iter().enumerate().map(removed).collect();
         let runs = runs_ending_with(&entries, b"/t", entries.last().expect("there is a step"));

@@ -194,7 +194,7 @@ fn arguments(access: &Access, staged: &Staged, node: Option<&String>) -> Vec<Str
 
 /// What in the cluster has kept the volume from being mounted. `why` is what the mount said.
 async fn obstacle(access: &Access, staged: &Staged, why: &str) -> anyhow::Result<Option<Status>> {
-    let (directory, handle) = (escape(&staged.directory), escape(&staged.id));
+    let directory = escape(&staged.directory);
     let Some(client) = connect(access, &staged.directory).await? else {
         // The library does not find a snapshot either, nor what is outside the certificate's subtree.
         let is_missing = why.contains(&Errno::ENOENT.to_string());

@@ -3,9 +3,8 @@
 
 use super::plugin::{PROBE_TIMEOUT, Plugin, is_abandoned};
 use super::probes::{Health, Link, REMOVED};
-use super::records::{Pod, Published, Records, Staged};
+use super::records::{Pod, Published, Records};
 use crate::mounts::Device;
-use fs_client::exclusive::Exclusive;
 use fs_client::fuse::mountinfo::{self, MountInfo};
 use futures_util::future::{join, join_all};
 use k8s_openapi::api::core::v1 as core;

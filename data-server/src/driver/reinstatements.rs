@@ -4,9 +4,9 @@ use super::Driver;
 use crate::pg::Replica;
 use bytes::Bytes;
 use protocol::call::{Call, Reply, Request, Response};
+use protocol::channel_kind;
 use protocol::transport::Connection;
 use protocol::transport::rpc::RpcClient;
-use protocol::{channel_kind, version};
 use std::rc::Rc;
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use protocol::cold::fragment::FragmentId;
 use protocol::cold::referral::Referral;
 use protocol::data::{DataRequest, ObjectContext, Placement};
 use protocol::data_call::{DataCall, Versioning};
-use protocol::{DataServerId, channel_kind, version};
+use protocol::{DataServerId, channel_kind};
 use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;

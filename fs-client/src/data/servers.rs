@@ -3,11 +3,11 @@
 use crate::net::{Network, Rpc};
 use protocol::DataServerId;
 use protocol::channel_kind;
-use protocol::data::{DataRequest, DataResponse};
+use protocol::data::DataResponse;
 use protocol::data_call::DataCall;
 use protocol::identity::Role;
 use protocol::transport::{Expect, TransportError};
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};

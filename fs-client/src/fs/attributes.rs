@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn free_inodes_are_the_room_of_the_state() {
         let inodes = |room_bytes| {
-            let mut state = StateSize { room_bytes, ..StateSize::default() };
+            let state = StateSize { room_bytes, ..StateSize::default() };
             let shown = figures(Space { total: 1 << 40, free: 1 << 39, inodes: 10 }, Some(state));
             (shown.files, shown.files_free)
         };

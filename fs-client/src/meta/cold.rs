@@ -3,7 +3,7 @@
 use super::MetaClient;
 use protocol::call::{Reply, Request};
 use protocol::cold::{self, Status};
-use protocol::{InodeId, PoolId, monitor, version};
+use protocol::{InodeId, PoolId, monitor};
 
 /// Asks the leader about cold data.
 pub struct ColdData<'a>(&'a MetaClient);

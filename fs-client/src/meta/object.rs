@@ -4,9 +4,9 @@ use super::{Attempt, MetaClient, MetaFailure};
 use crate::backoff::Backoff;
 use crate::core::cache::Targets;
 use futures_util::future::LocalBoxFuture;
+use protocol::InodeId;
 use protocol::call::{Call, Reply, Request};
 use protocol::object::{AccessKey, Context, KeyRequest, KeyTerms, Op, Outcome, Read, Reading, Refusal};
-use protocol::{InodeId, version};
 use std::rc::Rc;
 
 const WRONG_REPLY: MetaFailure = MetaFailure::Unexpected("a request about objects");

@@ -2,7 +2,7 @@
 
 use super::{MetaClient, MetaFailure};
 use protocol::snapshot::{Reply, Request};
-use protocol::{InodeId, call, version};
+use protocol::{InodeId, call};
 
 impl MetaClient {
     /// Whether the session has an administrator's certificate, which most requests about snapshots need.

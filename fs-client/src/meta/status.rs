@@ -1,11 +1,11 @@
 //! Asking metadata servers without a session: for `zabfs status` and what administrators order.
 
-use super::link::{MetaLink, SessionLink};
+use super::link::SessionLink;
 use super::search::{self, Failure, Miss, TIMEOUT_MAX};
 use protocol::diagnosis::Diagnosis;
 use protocol::meta::{ClusterStatus, MetaReply, MetaRequest};
 use protocol::transport::Endpoint;
-use protocol::{call, monitor, version};
+use protocol::{call, monitor};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -189,10 +189,10 @@ impl Restore {
     ) -> Result<Built, BackupError> {
         let mut uuids = BTreeMap::new();
         for id in self.homes.keys() {
-            let uuid = storage::random_bytes().map_err(|e| make(&self.file, &e))?;
+            let uuid = protocol::random_bytes();
             uuids.insert(PeerId(id.0), DataUuid(u128::from_le_bytes(uuid)));
         }
-        let state = storage::random_bytes().map_err(|e| make(&self.file, &e))?;
+        let state = protocol::random_bytes();
         let state = u64::from_le_bytes(state).max(1);
         let mut made: Option<(PathBuf, Built)> = None;
         for (id, home) in &self.homes {

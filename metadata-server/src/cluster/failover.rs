@@ -7,7 +7,7 @@ use crate::replica::{AnyReplica, ClientId, Next, Pace, confirm, settle};
 use protocol::call::Reply;
 use protocol::failover::{PrimaryLease, Reinstatement, UNRESPONSIVE_MS};
 use protocol::meta::{MetaError, MetaReply};
-use protocol::{DataServerId, PgId, SessionId, version};
+use protocol::{DataServerId, PgId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use zab::Zxid;
 

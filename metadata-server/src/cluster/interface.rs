@@ -11,8 +11,8 @@ pub(crate) use crate::cluster::map::{
 };
 pub(crate) use crate::cluster::pools::{INLINE_LIMIT_MAX, create_default_pool, pool_named};
 pub(crate) use crate::cluster::settings::{
-    buffer_bytes, cluster_version, configure, finish_format, raise_version, recall_timeout_ms, stale_seconds,
-    trash_limit, trash_seconds,
+    buffer_bytes, configure, finish_format, raise_version, recall_timeout_ms, stale_seconds, trash_limit,
+    trash_seconds,
 };
 
 use crate::cluster::placement::START_SMALL_AFTER_MS;

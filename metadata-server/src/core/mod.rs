@@ -70,7 +70,7 @@ use protocol::access::Scope;
 use protocol::call::{Call, Notice, Response};
 use protocol::data::DataReply;
 use protocol::identity::{ClusterId, PeerIdentity};
-use protocol::meta::{MetaRequest, MetaResponse, Push};
+use protocol::meta::Push;
 use protocol::version::Version;
 use read_at::Behind;
 use scheduler::Scheduler;

@@ -512,7 +512,7 @@ fn counts_are_corrected_once() {
 }
 
 fn file_of(rows: &Rows) -> FsckFile {
-    crate::tree::check::mend::fsck_file(&rows.inode(BIG)).expect("a file")
+    check::mend::fsck_file(&rows.inode(BIG)).expect("a file")
 }
 
 #[test]

@@ -49,7 +49,7 @@ impl Ports {
             .map(|port| bind(port.listen, Some(tls::acceptor(port, "the ZooKeeper TLS port")?)))
             .transpose()?;
         config.connections_max = reserve_files(config.connections_max);
-        let seed = random_bytes().map_err(|error| error.to_string())?;
+        let seed = protocol::random_bytes();
         let mut server = Server::new(config, seed);
         server.set_file_count(count_files);
         Ok(Self { listeners, server })

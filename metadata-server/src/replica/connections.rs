@@ -7,7 +7,7 @@ use crate::state::Disk;
 use protocol::access::Scope;
 use protocol::identity::{PeerIdentity, TrustState};
 use protocol::meta::{MetaError, MetaReply};
-use protocol::version::{self, Version};
+use protocol::version::Version;
 use protocol::{DataServerId, SessionId};
 use std::cell::Cell;
 use std::net::SocketAddr;

@@ -24,7 +24,7 @@ mod precedence;
 mod room;
 
 pub(crate) use broadcast::{Broadcast, refusals};
-pub(crate) use clocks::{Clock, Clocks, expired, expiry_failed, inherit_clocks, note_heard, start_clock};
+pub(crate) use clocks::{Clock, Clocks, expired, expiry_failed, inherit_clocks, note_heard};
 pub(crate) use connections::Client;
 pub(crate) use flow::{
     Flow, Half, Handover, Next, Pace, Part, Step, Then, Wait, confirm, done, may_read, parts, settle,

@@ -6,15 +6,9 @@ pub use crate::tree::files::Prep;
 
 use super::layers::{StoreError, View};
 use super::record::SessionKind;
-use protocol::map::{DataServerInfo, PgChange};
-use protocol::meta::{
-    ClientInfo, CrushChange, DataServerReport, FsckFile, FsckMend, FullRatios, LossReport, MetaError,
-    PoolChange, SalvageReport,
-};
-use protocol::ticket::TicketSecret;
-use protocol::{DataServerId, EntryName, Errno, InodeId, PgId, PoolId, Revision, SessionId};
+use protocol::meta::{ClientInfo, MetaError};
+use protocol::{Errno, PoolId};
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
 
 /// The pool that new files go to.
 pub const DEFAULT_POOL: PoolId = PoolId(1);

@@ -177,10 +177,7 @@ impl Purger {
                     self.under_way.insert(number, item);
                 }
                 Ok((requests, None)) => {
-                    self.under_way.insert(
-                        cx.replica.ask_data_servers(crate::replica::outbox::refined(requests, None)),
-                        item,
-                    );
+                    self.under_way.insert(cx.replica.ask_data_servers(refined(requests, None)), item);
                 }
                 Err(why) => {
                     tracing::debug!("objects of inode {} come later: {why}", item.inode());

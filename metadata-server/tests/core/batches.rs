@@ -97,7 +97,7 @@ fn a_batch_with_a_change_outside_its_leases_or_numbers_has_no_effect() {
         creation("g", number),
         creation("g", unleased),
     ] {
-        let mut batch = Batch { changes: vec![creation("f", number), wrong], ..Batch::default() };
+        let batch = Batch { changes: vec![creation("f", number), wrong], ..Batch::default() };
         assert!(matches!(rig.try_batch(one, batch), Err(MetaError::Refused(_))));
         assert!(!rig.exists(number));
     }

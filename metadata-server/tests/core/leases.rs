@@ -63,7 +63,7 @@ impl Rig {
     /// Acknowledges the recalls that `owner` got, and returns them.
     pub(super) fn acknowledge(&mut self, owner: Owner, open: &[(InodeId, u64)]) -> Vec<(InodeId, Parts)> {
         let recall = |notice| if let Notice::Recall(recall) = notice { Some(recall) } else { None };
-        let mut release = Release {
+        let release = Release {
             leases: self.told(owner).into_iter().filter_map(recall).collect::<Vec<Recall>>(),
             open: open.to_vec(),
             ..Release::default()

@@ -223,8 +223,6 @@ fn a_change_with_an_unmet_precondition_does_nothing() {
     }
     assert_eq!(rig.write_if(a, creation(), &[access(0o770, current)]), Ok(()));
     assert_eq!(rig.write_if(a, creation(), &[owners((2, 1))]), Err(Errno::EEXIST.into()));
-    let for_older_leader = rig.conditional(chmod(directory), &[owners((2, 1))]).reduced_to(23);
-    rig.called(a, for_older_leader.expect("it differs")).expect("a plain change");
 }
 
 #[test]
@@ -254,7 +252,7 @@ fn a_running_program_is_not_overwritten_and_a_reference_keeps_it() {
     let [running, referring] =
         [Purpose::Execution, Purpose::Reference].map(|purpose| (file, purpose.handle(1)));
     let release = |rig: &mut Rig, open: &[(InodeId, u64)], closed: &[(InodeId, u64)]| {
-        let mut release = Release { open: open.to_vec(), closed: closed.to_vec(), ..Release::default() };
+        let release = Release { open: open.to_vec(), closed: closed.to_vec(), ..Release::default() };
         rig.call(b, Request::Release(release), None).expect("a release");
     };
     release(&mut rig, &[running, referring], &[]);
@@ -286,8 +284,7 @@ fn a_release_that_exceeds_a_transaction_is_repeated_until_no_pin_is_left() {
             let name = format!("user.{attribute:0>240}");
             rig.write(a, rig.sequence, set(file, name.as_bytes(), Vec::new())).expect("an attribute");
         }
-        let mut opening =
-            Release { open: vec![(file, Purpose::Reference.handle(number))], ..Release::default() };
+        let opening = Release { open: vec![(file, Purpose::Reference.handle(number))], ..Release::default() };
         release.closed.extend(&opening.open);
         rig.call(b, Request::Release(opening), None).expect("a release");
         rig.write(a, rig.sequence, unlink("file")).expect("an unlink");

@@ -216,7 +216,7 @@ fn a_file_is_inside_while_one_of_its_names_is() {
 #[test]
 fn a_claimed_handle_keeps_only_what_was_inside_when_it_was_removed() {
     let Tree { mut rig, admin, guest, a, top, file, secret } = tree(false);
-    let mut release = Release { open: vec![(file, 1), (secret, 2)], ..Release::default() };
+    let release = Release { open: vec![(file, 1), (secret, 2)], ..Release::default() };
     rig.call(guest, Request::Release(release), None).expect("handles are taken on trust");
     rig.answer(admin.connection, MetaRequest::OpenFile { inode: secret, handle: 1 }).expect("it opens");
     for op in [remove(top, "file"), remove(a, "secret")] {

@@ -209,8 +209,8 @@ fn a_restore_fills_a_file_again_after_a_write_that_was_not_committed() {
                 kill_privileges: false,
             })
             .expect("it is held");
-        volume.rig.lease(writer, file, protocol::lease::WriteMode::None).expect("it ends");
-        let mut job = Job {
+        volume.rig.lease(writer, file, WriteMode::None).expect("it ends");
+        let job = Job {
             snapshot: volume.take(top, 1),
             source: vec![name("a")],
             place: vec![name("top"), name("a")],

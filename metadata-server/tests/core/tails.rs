@@ -26,7 +26,7 @@ impl Rig {
         let number = self.reserve(owner);
         let reply = self.with_tail(owner, Batch::default(), create("f", None), Some(number));
         assert_eq!(granted(reply), [number]);
-        let mut batch = Batch {
+        let batch = Batch {
             changes: vec![Deferred { op: chmod(number), time: TIME, created: None }],
             returns: vec![(number, Parts::NONE)],
             ..Batch::default()

@@ -101,7 +101,7 @@ impl Leader {
             space_reserve: 1,
             tickets: TicketSecret([9; 32]),
         };
-        let mut core = Core::new(config, BTreeMap::new()).expect("an empty state");
+        let core = Core::new(config, BTreeMap::new()).expect("an empty state");
         let (quorum, actions, kinds, served, trace) = Default::default();
         Self { core, quorum, ms: 1_000, actions, kinds, served, trace }
     }

@@ -139,9 +139,9 @@ impl Run {
         }
         self.next();
         self.random_call(0, "ChangeObjects CreateBucket", false);
-        let mut terms =
+        let terms =
             TokenTerms { roles: vec![Role::Data, Role::Client], uses: 3, ttl_s: 40, ..TokenTerms::default() };
-        let mut enabling = access::Enabling { grows_pool: true, ..access::Enabling::default() };
+        let enabling = access::Enabling { grows_pool: true, ..access::Enabling::default() };
         self.access(0, access::Request::Enable(enabling));
         self.access(0, access::Request::CreateToken(Secret::default().hash(), terms));
         self.settle();
@@ -392,7 +392,7 @@ impl Run {
     fn answer_data_calls(&mut self, calls: &DataCalls) {
         let result = match self.dice.below(8) {
             0 => Err(TrimFailed::Silent(
-                calls.calls.first().map_or(DataServerId(0), |call| call.0),
+                calls.calls.first().map_or(protocol::DataServerId(0), |call| call.0),
                 "silent".into(),
             )),
             _ => Ok(vec![DataReply::Measured { length: 7 }; calls.calls.len()]),

@@ -155,6 +155,7 @@ impl Rights {
                 data_servers("this report is not for this certificate's role")
             }
             Request::Report(Report::Writing(_) | Report::Unreachable(_)) => row(Clients, Reads, Unrestricted),
+            Request::RetiredBatch(never) => match *never {},
         }
     }
 
@@ -271,6 +272,7 @@ impl Rights {
                 let is_private = name.as_ref().and_then(PrivateNames::split).is_some();
                 row(Clients, Writes, if is_private { Guarded } else { Superuser })
             }
+            Op::RetiredSetPermissions(never) => match *never {},
         }
     }
 
@@ -345,5 +347,6 @@ fn effect_of(op: &WriteOp) -> Effect {
         | WriteOp::WriteInline { .. }
         | WriteOp::CommitWrite { .. }
         | WriteOp::BreakLock { .. } => Writes,
+        crate::retired_write!(never) => match *never {},
     }
 }

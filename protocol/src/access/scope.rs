@@ -142,6 +142,7 @@ impl Scope {
             | WriteOp::StopWaiting { .. }
             | WriteOp::KeepLocks(_)
             | WriteOp::ReturnLocks { .. } => false,
+            crate::retired_write!(never) => match *never {},
         };
         if needs_root { Err(Errno::EPERM) } else { Ok(()) }
     }

@@ -1,7 +1,7 @@
 //! The newest mark of one certificate's holders, in a file beside the certificate.
 
 use super::Mark;
-use crate::identity::{ClusterId, PeerIdentity};
+use crate::identity::ClusterId;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};

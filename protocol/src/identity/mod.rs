@@ -41,7 +41,7 @@ impl ClusterId {
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&certificate::to_hex(&self.0))
+        f.write_str(&to_hex(&self.0))
     }
 }
 
@@ -59,7 +59,7 @@ impl FromStr for ClusterId {
             what: format!("the cluster id '{text}'"),
             why: "it is not 32 hexadecimal digits".to_owned(),
         };
-        certificate::from_hex(text).map(ClusterId).ok_or_else(wrong)
+        from_hex(text).map(ClusterId).ok_or_else(wrong)
     }
 }
 
@@ -169,7 +169,7 @@ pub struct Fingerprint(pub [u8; 32]);
 
 impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&certificate::to_hex(&self.0))
+        f.write_str(&to_hex(&self.0))
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     LossReport, MetaError, MetadataServers, PgReport, ReadAnswer, SalvageReport,
 };
 #[allow(unused_imports, reason = "the documentation links to them")]
-use super::{LEASE_MS, MetaRequest, ReadOp, WriteOp};
+use super::{MetaRequest, ReadOp, WriteOp};
 use crate::attr::{Attr, FileView, Timestamp};
 use crate::id::{DataServerId, InodeId, MapEpoch, PgId, Revision, SessionId};
 use crate::map::{ClusterMap, MapDelta};

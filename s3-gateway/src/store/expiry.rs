@@ -5,7 +5,7 @@ use crate::error::Result;
 use crate::stats::Stats;
 use fs_client::client::objects::Failure;
 use protocol::object::lifecycle::{Expiration, Rule, Subject};
-use protocol::object::{DELETED_NAMES_MAX, Listed, Op, Outcome, Refusal};
+use protocol::object::{DELETED_NAMES_MAX, Listed, Op, Outcome};
 use protocol::text::escape;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -99,7 +99,7 @@ impl World {
         let request = protocol::access::Request::Evict(session);
         self.step(leader, |running, moment| {
             let (core, mut quorum) = running.split(moment.tick);
-            core.handle_access(connection, (connection, 0), request, &mut quorum, moment.now);
+            core.handle_access(connection, (connection, 0, false), request, &mut quorum, moment.now);
         })
     }
 }

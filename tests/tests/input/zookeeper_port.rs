@@ -91,7 +91,7 @@ pub(crate) fn target() -> Target {
 
 /// Returns whether anything was answered.
 fn converse(bytes: &[u8]) -> bool {
-    let mut config = Config { sasl_users: "bob:secret".parse().expect("it is valid"), ..Config::default() };
+    let config = Config { sasl_users: "bob:secret".parse().expect("it is valid"), ..Config::default() };
     let mut server = Server::new(config, [0; 32]);
     server.handle_leader(Some(1), &Tree, 0);
     let id = server.handle_connected(([127, 0, 0, 1], 1).into(), 0).expect("it is the first");

@@ -9,7 +9,7 @@ use zookeeper::{Config, ConnectionId, CredentialsError, SaslUsers, SuperDigest};
 const SUPER: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
 
 fn fixture() -> Fixture {
-    let mut config = Config {
+    let config = Config {
         super_digest: Some(SUPER.parse().unwrap()),
         sasl_users: "# users\nbob:se:cret\n\nsuper:root\n".parse().unwrap(),
         ..Config::default()

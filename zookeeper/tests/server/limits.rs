@@ -19,7 +19,7 @@ fn a_frame_of_impossible_length_closes_its_connection_only() {
 
 #[test]
 fn connections_are_limited_and_need_a_handshake_in_time() {
-    let mut config = Config { connections_max: 2, ..Config::default() };
+    let config = Config { connections_max: 2, ..Config::default() };
     let mut f = Fixture::with(config);
     let (established, silent) = (f.connect(), f.accept());
     assert_eq!(f.server.handle_connected(([10, 0, 0, 7], 1).into(), 0), None);

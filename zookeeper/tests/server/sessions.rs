@@ -1,7 +1,7 @@
 use crate::fixture::Fixture;
 use protocol::SessionId;
 use protocol::znode::forward::{Answer, Request};
-use zookeeper::codes::{error, opcode, xid};
+use zookeeper::codes::{error, opcode};
 use zookeeper::limits::{RECEIPT_TIMEOUT_MS, TICK_MS};
 
 #[test]

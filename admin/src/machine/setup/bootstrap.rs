@@ -11,7 +11,6 @@ use protocol::access::{AuthorityPem, Enabling, Holder, TokenTerms};
 use protocol::identity::Role;
 use protocol::settings::BACKUP_INTERVAL;
 use protocol::transport::{Host, HostPort};
-use protocol::version::{self, Version};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -49,7 +48,7 @@ pub(crate) fn begin(facts: &Facts, site: &Site, uses: u32, ttl_s: u32) -> Plan<B
     );
     let (ip, host) = site.own_address(facts, None)?;
     let name = begun.map_or_else(|| site.machine_name(facts), |machine| Ok(machine.name.clone()))?;
-    let mut terms = TokenTerms {
+    let terms = TokenTerms {
         roles: vec![Role::Metadata, Role::Data, Role::Client],
         uses,
         ttl_s: ttl_s.into(),
@@ -103,7 +102,7 @@ impl Bootstrap {
     fn form(&self, facts: &Facts) -> Plan {
         service::until_all_serve(facts)?;
 
-        let mut enabling = Enabling {
+        let enabling = Enabling {
             authority: authority(facts)?,
             issued: self.holders().into(),
             first_id: 1,

@@ -183,6 +183,5 @@ fn reporter() -> Box<dyn FnMut(Event) + Send> {
         Event::Resuming => progress.eprint("Finishing the interrupted run first."),
         Event::FileByFile(cause) => progress.eprint(&format!("zabfs: warning: {cause}; going file by file")),
         Event::Skipped(path, cause) => progress.eprint(&format!("zabfs: skipped {path}: {cause}")),
-        _ => {}
     })
 }

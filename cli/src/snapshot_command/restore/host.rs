@@ -102,7 +102,6 @@ impl backup::restore::Host for Host<'_> {
                 // The check goes on after `| head` has had enough.
                 _ = writeln!(stdout(), "{sign}\t{}{slash}", escape(&path));
             }
-            _ => {}
         }
     }
 

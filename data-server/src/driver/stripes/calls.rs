@@ -4,12 +4,12 @@ use super::service;
 use crate::driver::Driver;
 use crate::pg::cold::{Answer, Task};
 use bytes::Bytes;
-use protocol::cold::fragment::{Allowance, Refusal, Request, Response};
+use protocol::cold::fragment::{Refusal, Request, Response};
 use protocol::identity::Role;
 use protocol::map::ClusterMap;
 use protocol::transport::Expect;
 use protocol::transport::rpc::RpcClient;
-use protocol::{DataServerId, PgId, SessionId, channel_kind, version};
+use protocol::{DataServerId, PgId, SessionId, channel_kind};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -82,12 +82,7 @@ impl Holders {
     }
 }
 
-pub(super) async fn call(
-    driver: &Rc<Driver>,
-    to: DataServerId,
-    mut request: Request,
-    payload: Bytes,
-) -> Answer {
+pub(super) async fn call(driver: &Rc<Driver>, to: DataServerId, request: Request, payload: Bytes) -> Answer {
     if to == driver.me.server {
         return service::answer(driver.clone(), Some(to), request, payload).await;
     }

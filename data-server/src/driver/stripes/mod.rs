@@ -25,7 +25,7 @@ use protocol::call::{self, Call, Response};
 use protocol::cold::{Orders, PoolReport, Reply, Report, Request};
 use protocol::transport::Connection;
 use protocol::transport::rpc::RpcClient;
-use protocol::{PoolId, channel_kind, monitor, version};
+use protocol::{PoolId, channel_kind, monitor};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -94,7 +94,7 @@ fn report(driver: &Driver) -> Report {
     };
     let pools = driver.stripes.pools.borrow();
     for (pg, replica) in driver.groups.borrow().iter().filter(|(pg, _)| pools.contains(&pg.pool)) {
-        replica.report_cold(report.pools.entry(pg.pool).or_insert_with(PoolReport::default));
+        replica.report_cold(report.pools.entry(pg.pool).or_default());
     }
     report
 }

@@ -54,7 +54,7 @@ impl Behind {
     fn answer(&mut self, now: Duration, mut batched: Batched) -> Vec<InodeId> {
         batched.digest = self.stream.sealed[0].digest;
         batched.stamp.number = self.stream.committed + 1;
-        self.committed(now, 1, (&batched, None)).settled
+        self.committed(now, 1, (&batched, &Default::default())).settled
     }
 }
 
@@ -69,7 +69,7 @@ fn asking() -> (Behind, Batched) {
     let mut grant =
         Grant::new(Attr { kind: FileKind::Directory, nlink: 2, ..attr(DIRECTORY.0, 0) }, InodeId::ROOT, 100);
     (grant.entries, grant.name) = (Some(Vec::new()), Some((InodeId::ROOT, name("d"))));
-    let mut batched =
+    let batched =
         Batched { grants: vec![grant], numbers: Some(1000..1000 + batch::NUMBERS), ..Batched::default() };
     (behind, batched)
 }

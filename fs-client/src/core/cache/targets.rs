@@ -82,6 +82,7 @@ impl Targets {
             WriteOp::Unlock { .. } | WriteOp::BreakLock { .. } | WriteOp::ReturnLocks { .. } => {
                 Self::default()
             }
+            protocol::retired_write!(never) => match *never {},
         }
     }
 

@@ -228,7 +228,7 @@ fn lead(world: &mut World, request: &Request) -> Reply {
         }
         Request::ChangeLease { change, .. } => {
             world.holds += u32::from(change.mode >= WriteMode::Extending);
-            let mut grant = WriteGrant {
+            let grant = WriteGrant {
                 mode: change.mode,
                 view: Some(chunk_view(change.inode.0, world.size, world.size)),
                 ..WriteGrant::default()

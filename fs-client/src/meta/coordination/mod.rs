@@ -56,7 +56,6 @@ impl Listeners {
             }
             Topic::Changes => self.changes.send_replace(()),
             Topic::Permissions => self.permission_notices.set(self.permission_notices.get() + 1),
-            _ => {}
         }
     }
 }

@@ -208,7 +208,7 @@ fn unknown_certificates(txn: &mut dyn Transaction, name: &str, unlisted: bool) -
         return Ok(None);
     }
     txn.raise_format();
-    let mut holder = Holder { name: whole_machine(name), ..Holder::default() };
+    let holder = Holder { name: whole_machine(name), ..Holder::default() };
     Ok(Some(holder))
 }
 
@@ -222,7 +222,7 @@ fn holders_named(txn: &mut dyn Transaction, name: &str, unlisted: bool) -> Resul
     match valid.first() {
         // Machines choose their own names, so one may share that of an offline certificate.
         _ if unlisted => {
-            let mut holder = Holder { name: name.to_owned(), ..Holder::default() };
+            let holder = Holder { name: name.to_owned(), ..Holder::default() };
             txn.put(holder_key(name), encode(&holder));
             Ok(vec![holder])
         }

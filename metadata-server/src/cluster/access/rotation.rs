@@ -2,7 +2,6 @@
 
 use super::rows::{self, AuthorityRow, authority_key};
 use super::{evict, forget_tokens, required_authority};
-use crate::cluster::settings::cluster_version;
 use crate::cluster::{Context, Flow, Step, Transaction, machines};
 use crate::replica::{Client, Kind, Message, Next, confirm, settle};
 use crate::state::{Result, SessionKind, StoreError, View, encode, key, load, refused};

@@ -19,8 +19,7 @@ use crate::cluster::{Context, Flow, Step};
 use crate::replica::{ClientId, Next};
 use crate::state::{StoreError, View, key};
 use protocol::cold::{Fullness, Orders, Policy, Reply, Request};
-use protocol::meta::MetaError;
-use protocol::{PoolId, call, monitor, version};
+use protocol::{PoolId, call, monitor};
 use std::collections::BTreeMap;
 
 pub(crate) fn serve(cx: &mut Context<'_>, client: ClientId, request: Request) -> Flow {
@@ -38,9 +37,8 @@ pub(crate) fn serve(cx: &mut Context<'_>, client: ClientId, request: Request) ->
         Request::Report(report) => {
             cx.replica.session(client)?;
             cx.servers.census.note(cx.replica.machine.map(), cx.replica.data_server(client), report);
-            orders(cx, client).map(Reply::Orders)
+            orders(cx).map(Reply::Orders)
         }
-        _ => return Err(MetaError::Refused("this server does not know the request".into())),
     };
     Ok(Next::Answer(wrap(cx.replica.stored(reply)?)))
 }
@@ -54,7 +52,7 @@ fn cold_pools(cx: &Context<'_>) -> Result<BTreeMap<PoolId, Option<Policy>>, Stor
     Ok(striped.chain(set).filter(|(pool, _)| cx.replica.machine.map().pools.contains_key(pool)).collect())
 }
 
-fn orders(cx: &Context<'_>, client: ClientId) -> Result<Orders, StoreError> {
+fn orders(cx: &Context<'_>) -> Result<Orders, StoreError> {
     let (map, mut orders) = (cx.replica.machine.map(), Orders::default());
     (orders.epoch, orders.pools) = (map.epoch, cold_pools(cx)?);
     if orders.pools.is_empty() {

@@ -1,16 +1,15 @@
 //! The pools' policies: one row of the system table.
 
-use crate::cluster::settings::cluster_version;
 use crate::cluster::space::PoolSpace;
 use crate::cluster::{Transaction, placement, pools};
 use crate::state::key::{self, Key};
 use crate::state::{Result, StoreError, View, encode, load, refused};
 use crush::CrushMap;
+use protocol::PoolId;
 use protocol::cold::{Code, Disks, Policy, Reply, STRIPE_BYTES_MIN, Setting};
 use protocol::map::Pool;
 use protocol::meta::PoolChange;
 use protocol::text::escape;
-use protocol::{PoolId, version};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most pools with a policy. Every data server gets all of them once a second.
@@ -71,7 +70,6 @@ fn apply(txn: &dyn Transaction, pool: &Pool, policy: &mut Policy, settings: &[Se
             Setting::PerDomain(most) => given = Some(most),
             Setting::After(seconds) => policy.after_s = seconds,
             Setting::Class(class) => policy.class = class,
-            _ => return refused("this server does not know the setting".to_owned()),
         }
     }
     let disks = disks_of(txn, pool, policy)?;

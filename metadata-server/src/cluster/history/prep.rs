@@ -1,6 +1,5 @@
 //! Changes of the [history](crate::state::history).
 
-use crate::cluster::settings::cluster_version;
 use crate::cluster::{Transaction, access, machines, placement};
 use crate::state::history::{Aftermath, History, Reprieve, Term, Witness, acceptance_key};
 use crate::state::key::{self, Key};

@@ -142,7 +142,7 @@ fn read_fleet(cx: &mut Context<'_>, request: &Request) -> Flow {
         let state = cx.replica.machine.committed();
         Ok(Some(match request {
             Request::Orders => {
-                let mut orders =
+                let orders =
                     Orders { settings: settings::values(&state)?, restored_at: restored_at(&state)? };
                 Reply::Orders(orders)
             }

@@ -2,7 +2,6 @@
 
 use super::rows::{self, Backups, Dates, Journal, WARNING_S, dates_key, event_key, expiry_key};
 use crate::cluster::access::{self, Servers, TokenRow, authority_key, holder_key, token_key};
-use crate::cluster::settings::cluster_version;
 use crate::cluster::{Transaction, map};
 use crate::state::{Result, View, encode, key, refused};
 use protocol::access::{Holder, JoinRequest, TokenTerms, revoked_message};

@@ -3,7 +3,7 @@
 //! No machine knows whether the others stop too, so each one asks.
 
 use super::reply;
-use super::shutdown::{self, CLUSTER_S, MACHINE_S, Shutdown, begin_shutdown};
+use super::shutdown::{self, CLUSTER_S, Shutdown, begin_shutdown};
 use crate::cluster::{Context, Flow, Step};
 use crate::replica::settle;
 use protocol::fleet::{self, Reply};

@@ -9,7 +9,6 @@
 
 use super::prep::{group, group_led_by, put_group};
 use crate::cluster::Transaction;
-use crate::cluster::settings::cluster_version;
 use crate::state::{Result, View, encode, key, or_default};
 use protocol::failover::Reinstatement;
 use protocol::map::PgConfig;

@@ -26,11 +26,11 @@ pub(crate) use leader::{
 };
 pub use lost::{declare_lost, salvage};
 pub use prep::{PgUpdate, Registration};
-pub(crate) use prep::{all_groups, begin_tickets, forget_server, mark_down, note_failure, set_full_ratios};
+pub(crate) use prep::{all_groups, forget_server, mark_down};
 pub use prep::{change_group, leave, register, remove_server, set_in, update_groups};
 pub(crate) use reports::{
-    DataServers, Rates, full_ratios, led_groups, note_report, outlived_since, overdue, pool_space,
-    recovering, recovery, report_age, scrub_summary, shared_room, space_model, store_positions,
+    DataServers, full_ratios, led_groups, outlived_since, pool_space, recovering, recovery, report_age,
+    scrub_summary, shared_room, space_model,
 };
 pub(crate) use sessions::{
     EMPTIED, begin_data_heartbeat, begin_registration, propose_group, renew_server, take_leave,

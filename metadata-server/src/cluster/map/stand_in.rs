@@ -6,7 +6,6 @@
 
 use super::prep::{all_groups, put_group};
 use crate::cluster::Transaction;
-use crate::cluster::settings::cluster_version;
 use crate::state::key::{self, Key};
 use crate::state::{Result, encode};
 use protocol::history::store::has_passed;

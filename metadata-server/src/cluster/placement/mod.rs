@@ -14,11 +14,10 @@ mod overrides;
 mod passes;
 pub mod planner;
 
-pub(crate) use balance::{OverrideUpdate, waits_for};
+pub(crate) use balance::waits_for;
 pub(crate) use balancer::order_balance;
 pub use crush_map::{crush_text, set_class, set_crush};
 pub(crate) use crush_map::{place_server, places, placing_crush, rebuild_crush};
-pub(crate) use overrides::set_auto_balance;
 pub use overrides::{balance_once, clear_overrides, set_overrides};
 pub(crate) use passes::{Planner, START_SMALL_AFTER_MS};
 pub(crate) use planner::{Positions, states, states_of};

@@ -1,6 +1,6 @@
 //! The default pool gets more placement groups as data servers are added, and every pool as its groups grow.
 
-use super::prep::{COPIES_MAX, GROUPS_PER_SERVER, split_pool};
+use super::prep::{COPIES_MAX, GROUPS_PER_SERVER, PG_NUM_MAX, split_pool};
 use crate::cluster::map::led_groups;
 use crate::cluster::placement::waits_for;
 use crate::cluster::{Context, settings};
@@ -10,7 +10,6 @@ use protocol::PoolId;
 use protocol::map::Pool;
 use protocol::settings::{PG_AUTOSCALE, Setting};
 use protocol::text::escape_word;
-use protocol::version;
 use std::collections::BTreeMap;
 
 /// With fewer replicas per server than this, one more on the fullest server wastes over 6 % of the space.
@@ -122,7 +121,7 @@ mod tests {
         };
         let mut steps = Vec::new();
         for servers in 0..=1000 {
-            if let Some(pg_num) = wanted_pg_num(&pool, servers(u16::MAX)) {
+            if let Some(pg_num) = wanted_pg_num(&pool, servers) {
                 steps.push((servers, pg_num));
                 pool.pg_num = pg_num;
             }

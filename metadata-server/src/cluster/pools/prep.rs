@@ -1,7 +1,6 @@
 //! Pools: made, changed and removed by administrators, and chosen by directories.
 
 use crate::cluster::placement::{self, places};
-use crate::cluster::settings::cluster_version;
 use crate::cluster::{Transaction, cold, map};
 use crate::state::{DEFAULT_POOL, Result, View, encode, key, refused};
 use crush::{CrushMap, Spread};

@@ -2,7 +2,6 @@
 
 use super::version::cluster_version;
 use crate::cluster::{Transaction, access, machines};
-use crate::replica::ClientId;
 use crate::state::key::{self, Key};
 use crate::state::{Result, StoreError, View, encode, load};
 use protocol::meta::MetaError;

@@ -1,4 +1,4 @@
-//! Calls. A new one needs an arm in `route_call` and in `call_label`, and the lint finds a missing one.
+//! Calls. A new one needs an arm in `route_call` and in `call_label`.
 
 use super::requests::{request_label, write_label};
 use crate::cluster::{self, failover, history, machines, settings};
@@ -58,7 +58,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
         self.route_call(client, request, call.ticket, manner)
     }
 
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn route_call(
         &mut self,
         client: ClientId,
@@ -155,7 +154,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
                     .and_modify(|client| client.prefers_map_changes = true);
                 Ok(Next::Reply(MetaReply::Done))
             }
-            _ => Err(MetaError::Refused("this server does not know the request".into())),
         }
     }
 
@@ -177,7 +175,6 @@ impl<D: Disk, T> Turn<'_, D, T> {
         })
     }
 
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn route_monitoring(&mut self, client: ClientId, request: monitor::Request) -> Flow {
         use monitor::{Reply, Request};
         let reply = match request {
@@ -218,14 +215,12 @@ impl<D: Disk, T> Turn<'_, D, T> {
             }
             Request::Cold(request) => return self.cluster(|_, cx| cluster::cold::serve(cx, client, request)),
             Request::FinishUpgrade => return self.cluster(|_, _| settings::begin_upgrade()),
-            _ => return Err(MetaError::Refused("this server does not know the request".into())),
         };
         Ok(Next::Answer(call::Reply::Monitor(reply)))
     }
 }
 
 /// The value of the metrics label `operation`.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn call_label(request: &Request) -> &'static str {
     match request {
         Request::Meta(request) => request_label(request),
@@ -251,13 +246,12 @@ pub(crate) fn call_label(request: &Request) -> &'static str {
         Request::ChangeObjects { .. } | Request::ReadObjects(..) | Request::AccessKeys(_) => "object",
         Request::Reinstate(_) => "group_change",
         Request::Monitor(_) => "monitor",
-        Request::Fetch(_)
-        | Request::Export(_)
+        Request::Export(_)
         | Request::Settings
         | Request::Configure { .. }
         | Request::Quota(_)
         | Request::Trash(_)
         | Request::PreferMapChanges => "other",
-        _ => "other",
+        Request::RetiredBatch(never) => match *never {},
     }
 }

@@ -1,13 +1,13 @@
 //! Plain requests, whose list is closed.
 
 use crate::cluster::space::ClassSpace;
-use crate::cluster::{machines, map, placement, pools, settings, status};
+use crate::cluster::{machines, map, placement, pools, status};
 use crate::core::Turn;
 use crate::core::flow::{Flow, Resume};
 use crate::replica::{ClientId, Handover, Next, confirm, done, settle};
 use crate::state::Disk;
 use crate::tree::files::{self, OpenFile};
-use crate::tree::pipeline::{self, Numbered, Waiting};
+use crate::tree::pipeline::{self};
 use crate::tree::sessions::{self, Attaching, Opening};
 use crate::tree::{check, leases};
 use protocol::access::rights::Rights;
@@ -146,6 +146,7 @@ fn read_label(op: &ReadOp) -> &'static str {
             "lock"
         }
         ReadOp::Path(_) => "other",
+        ReadOp::RetiredStatfs(never) => match *never {},
     }
 }
 
@@ -168,5 +169,6 @@ pub(super) fn write_label(op: &WriteOp) -> &'static str {
         | WriteOp::BreakLock { .. }
         | WriteOp::KeepLocks(_)
         | WriteOp::ReturnLocks { .. } => "lock",
+        protocol::retired_write!(never) => match *never {},
     }
 }

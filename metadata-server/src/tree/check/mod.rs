@@ -7,5 +7,4 @@ pub mod mend;
 
 pub(crate) use audit::Audit;
 pub(crate) use leader::fsck;
-pub(crate) use mend::Mended;
 pub use mend::{mend_counts, mend_objects};

@@ -1,13 +1,12 @@
 //! Keeping a file's [`Claim`] up to date.
 
 use super::{Claim, Places};
-use crate::cluster::interface::cluster_version;
 use crate::state::{Result, View, encode, key};
 use crate::tree::{Prep, locks};
 use protocol::claim::CLAIM_XATTR;
 use protocol::locks::LockTable;
 use protocol::meta::{LockResource, MetaReply};
-use protocol::{Errno, InodeId, SessionId, version};
+use protocol::{Errno, InodeId, SessionId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -16,7 +16,7 @@ use protocol::coordination::transaction::{self, STEPS_MAX};
 use protocol::coordination::watch::{Cursor, normalize};
 use protocol::coordination::{Op, Read, Reading, Topic};
 use protocol::meta::{LockResource, MetaError, MetaReply};
-use protocol::{EntryName, InodeId, SessionId, version};
+use protocol::{EntryName, InodeId, SessionId};
 use std::collections::BTreeSet;
 
 /// Whether it is refused while the leader's disk is nearly full.

@@ -11,10 +11,9 @@
 
 use super::Prep;
 use crate::state::{Inode, Result, View, key};
-use crate::tree::leases::writers;
-use protocol::meta::{MetaError, MetaReply, Push, REACH_MAX, WriteOp};
+use protocol::meta::{MetaError, MetaReply, Push};
 use protocol::qualifier::Qualifier;
-use protocol::{Errno, InodeId, SessionId, Timestamp};
+use protocol::{InodeId, SessionId, Timestamp};
 
 impl Prep<'_> {
     pub(crate) fn settle(

@@ -184,6 +184,7 @@ impl<'a> Prep<'a> {
             WriteOp::ReturnLocks { resource, holders } => {
                 locks::return_locks(self, session, resource, holders)
             }
+            protocol::retired_write!(never) => match *never {},
         }
     }
 

@@ -75,6 +75,7 @@ impl Prep<'_> {
             | WriteOp::BreakLock { .. }
             | WriteOp::KeepLocks(_)
             | WriteOp::ReturnLocks { .. } => Ok(()),
+            protocol::retired_write!(never) => match *never {},
         }
     }
 

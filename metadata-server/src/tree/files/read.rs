@@ -12,7 +12,7 @@ use protocol::meta::{
     DirEntry, LockEntry, LockHolderInfo, LockResource, MetaReply, POOL_XATTR, ReadOp, Space,
 };
 use protocol::posix_acl::ACCESS_XATTR;
-use protocol::{Attr, EntryName, Errno, FileKind, FileView, InodeId, MapEpoch, SessionId, Timestamp};
+use protocol::{EntryName, Errno, FileKind, FileView, InodeId, MapEpoch, SessionId, Timestamp};
 
 /// Most entries of one `Readdir`.
 const READDIR_MAX: usize = 1024;
@@ -142,6 +142,7 @@ pub fn read(state: &dyn View, session: SessionId, op: &ReadOp, space: Space) -> 
             }
         }
         ReadOp::Path(id) => path(state, *id),
+        ReadOp::RetiredStatfs(never) => match *never {},
     }
 }
 

@@ -107,6 +107,7 @@ impl Guard<'_> {
             ReadOp::TestLock { resource, .. } | ReadOp::LockState(resource) => self.resource(resource),
             ReadOp::NamedLocks => self.global(),
             ReadOp::StatfsAt(_) | ReadOp::WaitState { .. } => Ok(()),
+            ReadOp::RetiredStatfs(never) => match *never {},
         }
     }
 
@@ -120,7 +121,6 @@ impl Guard<'_> {
             }),
             Fetch::Entries { parent, .. } => self.check(*parent, READ | SEARCH),
             Fetch::View { inode, .. } | Fetch::Open { inode, .. } => self.check(*inode, READ),
-            _ => Err(Denial::Outside),
         }
     }
 
@@ -163,6 +163,7 @@ impl Guard<'_> {
             | WriteOp::CancelWait { .. }
             | WriteOp::StopWaiting { .. }
             | WriteOp::ReturnLocks { .. } => Ok(()),
+            protocol::retired_write!(never) => match *never {},
         }
     }
 
@@ -278,7 +279,6 @@ impl Guard<'_> {
                 self.check(*directory, SEARCH)
             }
             Read::Locks(_) | Read::Names(_) | Read::Permissions => self.global(),
-            _ => Err(Denial::Outside),
         }
     }
 

@@ -16,7 +16,7 @@ use protocol::call::{QueueTicket, Reply};
 use protocol::meta::{MetaError, MetaReply, Push};
 use protocol::object::key::UPLOADS_NAME;
 use protocol::object::{self, AccessKey, KeyRequest, List, Op, Read, Reading, Refusal};
-use protocol::{Errno, InodeId, SessionId, version};
+use protocol::{Errno, InodeId, SessionId};
 
 /// Access keys in one page.
 const KEYS_PAGE_MAX: usize = 16;

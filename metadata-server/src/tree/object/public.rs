@@ -40,7 +40,6 @@ pub(super) fn check_policy(tree: Tree<'_>, context: &Context, asked: &PublicRead
         PublicRead::Get(key) => (policy.allows_get(key), Read::Get(key.clone())),
         PublicRead::List(list) => (policy.allows_list(&list.prefix), Read::List(list.clone())),
         PublicRead::Target(key) => (policy.allows_get(key), Read::Target(key.clone(), Default::default())),
-        _ => (false, Read::Bucket),
     };
     require(is_allowed).map(|()| read)
 }

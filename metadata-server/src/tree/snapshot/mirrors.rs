@@ -48,7 +48,6 @@ impl Mirrored {
             }
             MirrorChange::Succeed => old.map(|old| Self { succeeded: Some(now), ..old }),
             MirrorChange::Forget => None,
-            _ => old,
         }
     }
 
@@ -61,7 +60,7 @@ impl Mirrored {
 pub(super) fn page(state: &dyn View, after: &[u8], now: i64) -> Result<Page<Mirror, Vec<u8>>> {
     let mut items = Vec::new();
     for (place, record) in Mirrored::list(state, after, LISTED_MAX)? {
-        let mut shown = Mirror {
+        let shown = Mirror {
             place,
             path: read::path(state, record.directory)?.unwrap_or_default(),
             succeeded: record.succeeded,

@@ -67,7 +67,7 @@ pub(super) fn list(state: &dyn View, after: u64) -> Result<Page<Snapshot, u64>> 
 pub(super) fn schedules(state: &dyn View, after: InodeId, now: i64) -> Result<Page<Schedule, InodeId>> {
     let mut items = Vec::new();
     for (directory, scheduled) in Scheduled::list(state, after, LISTED_MAX)? {
-        let mut shown = Schedule {
+        let shown = Schedule {
             directory,
             path: last_path(state, directory)?,
             missed: scheduled.missed(now),
@@ -86,7 +86,7 @@ pub(super) fn overview(state: &dyn View, now: i64) -> Result<protocol::monitor::
     for (row, _) in state.scan(&[key::SNAPSHOTS_OF], &[key::SNAPSHOTS_OF + 1], OVERVIEW_MAX)? {
         let directory = InodeId(key::number_at(&row, 1).ok_or(Errno::EIO)?);
         if schedules.iter().all(|schedule| schedule.directory != directory) {
-            let mut none = Schedule { directory, ..Schedule::default() };
+            let none = Schedule { directory, ..Schedule::default() };
             schedules.push(none);
         }
     }

@@ -2,7 +2,7 @@
 
 use super::prep::{count_trash, expire_trash, purge_trash, restore_from_trash, shrink_trash};
 use super::{Ledger, Page, Viewer, due, list, paths};
-use crate::cluster::interface::{cluster_version, trash_limit};
+use crate::cluster::interface::trash_limit;
 use crate::replica::{AnyReplica, ClientId, Next};
 use crate::state::history::Reprieve;
 use crate::state::{PrepError, StoreError, View, key};
@@ -45,7 +45,6 @@ pub(crate) fn serve(
             pipeline::run(cx, client, Waiting::Queued(ticket), Restore { user, id, inode, parent, name })
         }
         Action::Purge(ids) => pipeline::run(cx, client, Waiting::Queued(ticket), Purge { user, ids }),
-        _ => Err(MetaError::Refused("this server does not know the request".into())),
     }
 }
 
@@ -165,7 +164,7 @@ fn list_trash(cx: &mut Context<'_>, client: ClientId, asked: &List) -> Flow {
     }
     let ledger = Ledger::load(&cx.replica.machine.committed());
     let ledger = cx.replica.stored(ledger)?;
-    let mut survey = Survey {
+    let survey = Survey {
         entries: entries.collect(),
         hidden: hidden.into_iter().filter_map(|(_, origin)| origin).collect(),
         size: trash_size(cx.replica).filter(|_| shows_size),

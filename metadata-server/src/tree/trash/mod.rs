@@ -136,7 +136,7 @@ impl Ledger {
 
     /// `None` while the trash is being counted.
     pub(crate) fn size(&self) -> Option<Size> {
-        let mut size = Size { entries: self.entries, bytes: self.bytes.try_into().unwrap_or(u64::MAX) };
+        let size = Size { entries: self.entries, bytes: self.bytes.try_into().unwrap_or(u64::MAX) };
         (self.counted_below == u64::MAX).then_some(size)
     }
 }

@@ -4,7 +4,6 @@
 //! sorted by path within each. A search costs two lookups per segment, and a removal writes only to the newest.
 
 use super::{PAGE_ROWS_MAX, decode};
-use crate::cluster::interface::cluster_version;
 use crate::state::key::{self, Key};
 use crate::state::{Result, StoreError, View, encode, find};
 use crate::tree::Prep;

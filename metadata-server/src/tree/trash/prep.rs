@@ -1,7 +1,7 @@
 //! Moving removed names into the trash, and out of it.
 
 use super::{Details, Kept, Ledger, Trashed, Viewer, decode, due, may_create, paths};
-use crate::cluster::interface::{cluster_version, trash_seconds};
+use crate::cluster::interface::trash_seconds;
 use crate::state::{Dentry, Found, Inode, Result, View, encode, find, key, row};
 use crate::tree::Prep;
 use crate::tree::description::{self, Description};

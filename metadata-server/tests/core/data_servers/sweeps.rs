@@ -13,7 +13,7 @@ impl Farm {
     fn refuse_sweeps(&mut self, error: &DataError) {
         for _ in 0..3 {
             for number in std::mem::take(&mut self.rig.trims) {
-                let failure = TrimFailed::Refused(protocol::DataServerId(1), error.clone());
+                let failure = TrimFailed::Refused(DataServerId(1), error.clone());
                 let now = self.rig.now();
                 self.rig.core.handle_trimmed(number, Err(failure), &mut self.rig.quorum, now);
             }

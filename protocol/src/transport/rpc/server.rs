@@ -217,8 +217,8 @@ impl<H> Server<H> {
             let Some(mut frame) = receiver.recv_frame().await? else { return Ok(()) };
             // Of a long request, too, which is in the payload.
             let bytes = frame.payload.len();
-            let take = || take_id(&mut frame).and_then(|id| Ok((id, take_body::<Req>(&mut frame)?)));
-            let received = speaking(self.connection.version(), take);
+            let decode = || take_id(&mut frame).and_then(|id| Ok((id, take_body::<Req>(&mut frame)?)));
+            let received = speaking(self.connection.version(), decode);
             let (id, request) = received.map_err(|error| receiver.malformed(error))?;
             if bytes > super::SMALL_FRAME_BYTES_MAX {
                 let kib = (bytes >> 10).min(self.payload_kib_max) as u32;

@@ -107,7 +107,7 @@ pub(super) fn back_up(world: &World) -> Result<Image, String> {
 /// Gives all metadata servers new directories. The clock may stand at the time of the backup, so that only the marks make
 /// the numbers new.
 pub(super) fn restore(world: &mut World, backup: &Image) -> Result<(), String> {
-    let mut succession = Succession {
+    let succession = Succession {
         seen: stores(world).map(|(_, server)| server.mark()).fold(Mark::default(), Mark::max),
         reprieve_s: world.rng.pick(&[0, 30]),
         ..Succession::default()

@@ -112,7 +112,7 @@ impl Host {
                 mountpoint: if self.is_library { "(library)" } else { "/mnt" }.to_owned(),
             },
         };
-        let mut cache = CacheOptions {
+        let cache = CacheOptions {
             mode: Some(if self.status.is_full { CacheMode::Full } else { CacheMode::Strict }),
             errors: if self.status.continues { ErrorMode::Continue } else { ErrorMode::RemountRo },
             ..CacheOptions::default()

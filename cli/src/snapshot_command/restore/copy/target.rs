@@ -2,14 +2,11 @@
 
 use super::as_path;
 use anyhow::{Context as _, Result, bail, ensure};
-use backup::import::{set_attributes, system_time};
-use backup::step::{Node, Phase, Step, TreePath};
-use fs_client::client::{Dir, File, OpenOptions, Rename, SetAttributes};
+use backup::import::set_attributes;
+use backup::step::{Node, Step, TreePath};
+use fs_client::client::{Dir, File, OpenOptions};
 use protocol::EntryName;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::SystemTime;
 
 pub(super) struct Target {
     top: Dir,

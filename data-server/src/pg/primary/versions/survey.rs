@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use protocol::crc32c::crc32c;
-use protocol::data::{DataError, DataReply};
+use protocol::data::DataReply;
 use protocol::data_call::{Findings, Question, Survey};
 use protocol::ranges::Stored;
 use protocol::replication::{GroupObject, Unit};
@@ -68,7 +68,6 @@ impl Primary {
                     found.freed.push((start, self.freed(g, cx, (chunk, &manifest), kept)?));
                     Vec::new()
                 }
-                _ => return Err(DataError::Malformed("this server does not know the question".into()).into()),
             };
             let within = range.within(index);
             let spans = spans.into_iter().map(|span| span.start.max(within.start)..span.end.min(within.end));

@@ -79,7 +79,7 @@ fn a_dead_disk_is_rebuilt_if_the_model_has_room_for_it() {
         world.cold().policy.iter_mut().for_each(|policy| policy.after_s = 0);
         let announced = world.space_model().holds(&world.form(), &Usage::default()).expect("it has places");
         let files = fill(&mut world, seed, announced * (3 + seed / 5 % 5) / 10);
-        let mut usage = Usage { fragments: rest(&mut world, seed).held, ..Usage::default() };
+        let usage = Usage { fragments: rest(&mut world, seed).held, ..Usage::default() };
         let members = world.meta.config().in_sync.clone();
         let is_member = |id: &DataServerId| members.iter().any(|member| member.server == *id);
         let dead = world.ids().into_iter().find(|id| !is_member(id)).expect("there are more than three");

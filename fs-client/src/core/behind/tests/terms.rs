@@ -12,7 +12,7 @@ impl Behind {
     pub(super) fn answer_with(&mut self, mut batched: Batched, terms: &Terms) {
         batched.digest = self.stream.sealed[0].digest;
         batched.stamp.number = self.stream.committed + 1;
-        self.committed(NOW, 1, (&batched, Some(terms)));
+        self.committed(NOW, 1, (&batched, terms));
     }
 
     fn extras(&mut self, now: Duration) -> Extras {

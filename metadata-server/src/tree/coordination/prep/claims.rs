@@ -31,7 +31,6 @@ pub(super) fn claim(prep: &mut Prep<'_>, id: ClaimId, target: &Target, wait: boo
         Target::Barrier(barrier) => enter_barrier(prep, id, barrier)?,
         Target::Instance(service, name, instance) => register_instance(prep, service, name, instance)?,
         Target::Token(lock, token) => use_token(prep, id, lock, *token)?,
-        _ => return Err(Errno::EINVAL.into()),
     };
     prep.draft.put(rows::claim(id), encode(&claim));
     match is_waiting(&claim) {

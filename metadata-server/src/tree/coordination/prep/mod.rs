@@ -64,7 +64,6 @@ pub(super) fn coordinate(
             set_permissions(prep, subject, *new)?;
         }
         Op::Enqueue(name, record) => enqueue_record(prep, name, record)?,
-        _ => return Err(Errno::EINVAL.into()),
     }
     Ok(MetaReply::Done)
 }

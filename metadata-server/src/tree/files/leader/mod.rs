@@ -10,7 +10,7 @@ use crate::tree::guard::{self, Basis, Guard, READ, Verdict};
 use crate::tree::leases::{self, Subjects};
 use crate::tree::pipeline::{self, Growth, Query, Sender};
 use crate::tree::{Context, Flow, Step, sessions};
-use protocol::meta::{MetaError, MetaReply, MetaResponse, Push, ReadAnswer, ReadOp, Space, WriteOp};
+use protocol::meta::{MetaError, MetaReply, MetaResponse, Push, ReadAnswer, ReadOp, Space};
 use protocol::settings::INITIAL;
 use protocol::{Errno, InodeId, Revision, SessionId};
 

@@ -114,6 +114,7 @@ fn growth_of(op: &WriteOp) -> Growth {
         | WriteOp::BreakLock { .. }
         | WriteOp::KeepLocks(_)
         | WriteOp::ReturnLocks { .. } => Growth::Exempt,
+        protocol::retired_write!(never) => match *never {},
     }
 }
 

@@ -11,7 +11,6 @@ use crate::tree::coordination::has_watcher;
 use crate::tree::files::{default_acl, flags};
 use crate::tree::leases::prep::batch::{Granted, Outcome, holder};
 use crate::tree::leases::prep::writers;
-use crate::tree::snapshot::Coverage;
 use crate::tree::znode::{Tree, export};
 use protocol::batch::{Batch, Batched, GRANTS_MAX, Grant};
 use protocol::inode_flags::Flags;

@@ -67,6 +67,7 @@ impl<'a> Subjects<'a> {
             | WriteOp::BreakLock { .. }
             | WriteOp::KeepLocks(_)
             | WriteOp::ReturnLocks { .. } => Self::default(),
+            protocol::retired_write!(never) => match *never {},
         }
     }
 
@@ -87,6 +88,7 @@ impl<'a> Subjects<'a> {
             | ReadOp::LockState(_)
             | ReadOp::NamedLocks
             | ReadOp::WaitState { .. } => Self::default(),
+            ReadOp::RetiredStatfs(never) => match *never {},
         }
     }
 

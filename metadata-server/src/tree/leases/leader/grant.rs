@@ -290,7 +290,6 @@ fn read_items(
             add_view(cx, &mut item, &found)?;
             fetched.items.push(item);
         }
-        _ => return Err(Errno::EOPNOTSUPP.into()),
     }
     Ok(fetched)
 }
@@ -335,7 +334,7 @@ fn add_view(cx: &Context<'_>, item: &mut Item, inode: &Inode) -> Result<usize, S
 pub(super) fn grantee(cx: &mut Context<'_>, session: SessionId) -> Result<Grantee, StoreError> {
     let number = cx.leases.table.next_number(session);
     let state = cx.replica.machine.committed();
-    let mut stamp = Stamp {
+    let stamp = Stamp {
         number: number.unwrap_or(0),
         fence: load(&state, &key::system("fence"))?.unwrap_or_default(),
         map_epoch: cx.replica.machine.map().epoch,

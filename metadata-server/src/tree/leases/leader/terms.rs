@@ -10,7 +10,7 @@ use crate::tree::{Context, description};
 use protocol::batch::{Batched, Grant};
 use protocol::terms::{CAPABILITY_XATTR, GrantTerms, Staging, Terms, XATTR_BYTES_MAX, XATTRS_MAX};
 use protocol::ticket::Ticket;
-use protocol::{InodeId, SessionId, version};
+use protocol::{InodeId, SessionId};
 use std::ops::Range;
 
 /// Bytes of extended attributes in one reply; further grants come without.
@@ -65,7 +65,7 @@ pub(super) fn describe_terms(
     if let Some(right) = right.filter(|right| may_stage(cx, right.pool)) {
         let reserved = load::<Reserved>(&state, &key::reserved(session))?.unwrap_or_default();
         let numbers = reserved.unused().take_while(|number| *number < right.below);
-        let mut staging = Staging {
+        let staging = Staging {
             chunk_size: right.chunk_size,
             tickets: numbers
                 .filter(|number| wanted.contains(number))

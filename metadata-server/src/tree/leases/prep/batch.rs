@@ -6,7 +6,6 @@
 //! | [`key::RESERVED`] | a session's inode numbers and its count of leases; every holder has one |
 
 use super::staging::{Staging, abandon_staged, commit_staged, end_staging, renew_staging};
-use crate::cluster::interface::cluster_version;
 use crate::state::machine::AHEAD_MAX_S;
 use crate::state::{Result, StoreError, View, encode, key, load};
 use crate::tree::{Prep, coordination, quota, znode};

@@ -7,7 +7,6 @@ pub(super) mod settings;
 mod upload;
 
 use super::{Fault, Record, Tree, split};
-use crate::cluster::interface::cluster_version;
 use crate::state::{self, Dentry, PrepError, View, encode, key};
 use crate::tree::leases::writers;
 use crate::tree::{Prep, claim, quota, znode};
@@ -98,7 +97,6 @@ impl Changer<'_, '_> {
             Op::Claim(id, version) => self.claim(bucket, id, *version),
             Op::Complete(id, version, put) => self.complete(bucket, (id, *version), put),
             Op::Abort(id) | Op::ExpireUpload(id) => self.abort(bucket, id),
-            _ => Err(Errno::EINVAL.into()),
         }
     }
 

@@ -11,8 +11,8 @@
 //! stopped trusting it, and any leader may end it at once.
 
 use super::end_session_and_note;
-use crate::cluster::interface::{cluster_version, stale_seconds};
-use crate::replica::{AnyReplica, ClientId, Message, Next, expiry_failed, settle};
+use crate::cluster::interface::stale_seconds;
+use crate::replica::{AnyReplica, ClientId, Message, expiry_failed, settle};
 use crate::state::{Counters, Inode, StoreError, View, key, load};
 use crate::tree::leases::{self, ASSUMED_HANDLE, Leases};
 use crate::tree::pipeline::{self, Growth};

@@ -39,7 +39,7 @@ use protocol::data_call::{DataCall, Versioning};
 use protocol::meta::MetaError;
 use protocol::snapshot::{Reply, Request};
 use protocol::split::Extent;
-use protocol::{call, channel_kind, version};
+use protocol::{call, channel_kind};
 use reclaim::Reclaim;
 use restore::restore_step;
 use schedule::Schedules;

@@ -240,8 +240,8 @@ impl Snapshots {
         number: u64,
         result: &Result<(), TrimFailed>,
     ) {
-        let failure = result.as_ref().err();
-        if self.taking.barriers.handle_ended(cx.now.ms, number, failure) {
+        let failure = result.as_ref().err().map(ToString::to_string);
+        if self.taking.barriers.handle_ended(cx.now.ms, number, failure.as_ref()) {
             _ = self.advance_barriers(cx);
         }
     }

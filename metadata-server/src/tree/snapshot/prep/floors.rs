@@ -4,7 +4,7 @@
 //! write. Invariant: a file has a floor only while it has write leases, and then it equals their stamp.
 
 use super::save::put_cover;
-use crate::cluster::interface::{cluster_version, raise_fence};
+use crate::cluster::interface::raise_fence;
 use crate::state::key::{self, Key};
 use crate::state::{Inode, Result, StoreError, View, encode, row};
 use crate::tree::Prep;

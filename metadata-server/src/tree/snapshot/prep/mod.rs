@@ -17,7 +17,6 @@ use super::holds::Holds;
 use super::mirrors::Mirrored;
 use super::rows::{self, Ledger, Record, Scheduled};
 use super::{gates, leases, read};
-use crate::cluster::interface::cluster_version;
 use crate::state::{Inode, Result, View, encode, key, load};
 use crate::tree::Prep;
 use crate::tree::leases::refuse;

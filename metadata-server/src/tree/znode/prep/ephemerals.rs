@@ -2,12 +2,10 @@
 
 use super::delete::remove_znode;
 use super::{Result, served_tree};
-use crate::cluster::interface::cluster_version;
 use crate::state::parts::WHOLE_BYTES_MAX;
 use crate::state::{self, View, encode, key};
 use crate::tree::files::Progress;
 use crate::tree::znode::Fault;
-use crate::tree::znode::log::PAGE_BYTES_MAX;
 use crate::tree::{Prep, sessions};
 use bytes::Bytes;
 use protocol::znode::{EPHEMERAL_BYTES_MAX, EPHEMERALS_MAX, Error};

@@ -30,10 +30,8 @@ pub(super) mod set;
 pub(super) mod sweep;
 
 use super::Fault;
-use super::log::PAGE_BYTES_MAX;
 use super::record::{self, Access, ExportRow, Znode};
 use super::tree::{Node, Tree};
-use crate::cluster::interface::cluster_version;
 use crate::state::parts::WHOLE_BYTES_MAX;
 use crate::state::{self, PrepError, encode_row, key};
 use crate::tree::files::Progress;

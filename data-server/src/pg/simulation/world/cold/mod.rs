@@ -72,7 +72,7 @@ pub(in crate::pg::simulation) fn policy(
     per_domain: u8,
     is_compressed: bool,
 ) -> Option<Policy> {
-    let mut policy = Policy {
+    let policy = Policy {
         erasure: erasure.map(|(k, m)| Code::new(k, m)),
         per_domain,
         is_compressed,

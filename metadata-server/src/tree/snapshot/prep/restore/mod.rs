@@ -11,7 +11,6 @@
 mod editor;
 mod passes;
 
-use crate::cluster::interface::cluster_version;
 use crate::state::{Dentry, Result, View, key, load};
 use crate::tree::Prep;
 use crate::tree::leases::{holder, refuse};
@@ -79,7 +78,6 @@ impl<'r, 'a> Restorer<'r, 'a> {
                 self.place_file(directory, (slot, source), None)?
             }
             Op::End => self.end()?,
-            _ => return Err(Errno::EINVAL.into()),
         };
         if !self.prep.pushes.is_empty() {
             return Err(MetaError::Busy.into());
