@@ -185,6 +185,45 @@ fn only_callers_reads_the_proc_of_other_processes() {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
+/// `version.rs` has the two numbers of the window. Any other is of a release that no longer connects, or skips its rules.
+#[test]
+fn no_code_depends_on_a_protocol_outside_the_window() {
+    let mut found = Vec::new();
+    for path in sources() {
+        let text = std::fs::read_to_string(&path).expect("a source is text");
+        let is_table = path.ends_with("protocol/src/version.rs");
+        for (number, line) in production_lines(&path, &text) {
+            let is_third = is_table
+                && line.contains(": u16 = ")
+                && !["OLDEST", "NEWEST"].iter().any(|name| line.contains(name));
+            if is_third || compares_with_old_protocol(line) {
+                found.push(format!("{}:{number}: {line}", shown(&path)));
+            }
+        }
+    }
+    assert_eq!(found, [""; 0]);
+    assert!(
+        compares_with_old_protocol("if link.version() >= 24 {")
+            && !compares_with_old_protocol("if version < 3 {")
+    );
+}
+
+fn compares_with_old_protocol(line: &str) -> bool {
+    let words = Vec::from_iter(
+        line.split(|c: char| c.is_whitespace() || ",;{".contains(c)).filter(|word| !word.is_empty()),
+    );
+    let is_old = |word: &str| {
+        word.trim_matches(['(', ')'])
+            .parse()
+            .is_ok_and(|number| (15..protocol::version::OLDEST).contains(&number))
+    };
+    let is_version = |word: &str| ["version", "newest", "oldest"].iter().any(|name| word.contains(name));
+    words.array_windows().any(|[left, operator, right]| {
+        ["<", "<=", "==", "!=", ">=", ">"].contains(operator)
+            && ((is_version(left) && is_old(right)) || (is_old(left) && is_version(right)))
+    })
+}
+
 #[test]
 fn no_file_is_too_long() {
     let mut faults = Vec::new();

@@ -11,12 +11,14 @@ use cluster_tests::programs;
 use serde_json::{Value, json};
 
 use crate::Row;
+use crate::hosts::Site;
 use crate::maintenance::zabfs;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
     ("config::mounts_take_the_cache_mode_that_an_administrator_set", (90, 90), settings),
     ("config::dev_takes_a_cache_mode", (60, 60), dev),
+    ("config::every_way_to_make_a_cluster_gives_the_same_settings", (120, 120), every_way),
 ];
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -94,6 +96,39 @@ fn dev(scene: &Scene) -> anyhow::Result<()> {
         let checked = mounted.map_err(anyhow::Error::from).and_then(|()| ensure_mode(&mnt, mode));
         process.stop(LIMIT)?;
         checked?;
+    }
+    Ok(())
+}
+
+/// The quickstart calls `scripts/cluster`, which calls `zabfs init`. The chart's cluster is compared in `tests/kubernetes`.
+fn every_way(scene: &Scene) -> anyhow::Result<()> {
+    let site = Site::new(scene, &["node1"])?;
+    let host = site.boot("node1")?;
+    host.serve("zabfs bootstrap")?;
+    let stored = r#"jq -r '.[] | select(.is_set) | "\(.name)=\(.value)"'"#;
+    let joined = host.run(&format!("zabfs config list --json | {stored}"))?;
+    let joined = Vec::from_iter(joined.lines());
+    let expected = ["cache=full", "fuseblk=on", "metadata_backup_interval=1h", "pg_autoscale=on"];
+    ensure!(joined == expected, "bootstrap stores {joined:?}");
+
+    let script = format!(
+        r#"zabfs='{}' cluster='{}'
+        "$cluster" up by-script --metadata 1 --data 1 >&2
+        "$zabfs" config list --json --dir by-script | {stored} >by-script.txt
+        "$cluster" down by-script >&2
+        mkdir dev-mount; "$zabfs" dev --dir by-dev --mount dev-mount >&2 & dev=$!
+        until mountpoint -q dev-mount; do sleep 0.1; done
+        "$zabfs" config list --json --dir by-dev | {stored} >by-dev.txt
+        kill $dev; wait $dev"#,
+        programs::zabfs_binary()?.display(),
+        env!("CARGO_BIN_EXE_cluster"),
+    );
+    scene.bash(90, &script)?;
+    for way in ["by-script", "by-dev"] {
+        let found = fs::read_to_string(scene.dir().join(format!("{way}.txt")))?;
+        // Only joined machines make scheduled backups.
+        let applying = expected.into_iter().filter(|line| !line.starts_with("metadata_backup_interval"));
+        ensure!(found.lines().eq(applying), "{way} stores {found}");
     }
     Ok(())
 }

@@ -76,6 +76,8 @@ fn rolling_upgrade(scene: &Scene) -> anyhow::Result<()> {
     let load = Load::start(&first, &scene.scratch("load")?, scene.seed())?;
     load.wait_for_files(3, LIMIT)?;
 
+    // A report has a field that only the newest version knows.
+    run(&cluster, "quota get /")?;
     // In no convenient order: old and new meet in every role.
     cluster.set_arguments(&[])?;
     for server in
@@ -101,6 +103,9 @@ fn rolling_upgrade(scene: &Scene) -> anyhow::Result<()> {
     load.wait_for_progress(LIMIT)?;
     wait_for_versions(&cluster, NEWEST, &[NEWEST, NEWEST, NEWEST, NEWEST, NEWEST, NEWEST, OLDEST, NEWEST])?;
 
+    for line in ["quota get /".to_owned(), format!("quota get / {capped}")] {
+        run(&cluster, &line)?;
+    }
     // Afterwards it cannot.
     for server in [Server::data(3), Server::metadata(3)] {
         cluster.stop(server)?;
