@@ -138,7 +138,7 @@ fn a_flipped_bit_is_noticed_wherever_it_is() {
         file.read((page * PAGE) as u64, &mut found).unwrap();
         assert!(!is_damaged.load(Ordering::Acquire));
         memory.flip_bit((page + 1) * PAGE + page * 100);
-        let error = file.read((page * PAGE) as u64, &mut found).unwrap_err();
+        let error = io::Error::from(file.read((page * PAGE) as u64, &mut found).unwrap_err());
         assert_eq!(
             error.to_string(),
             format!("the file is damaged: page {page} does not match its checksum")
@@ -157,7 +157,7 @@ fn a_bad_sector_is_damage_too() {
     memory.contents().bad = Some(4 * PAGE + 100);
     file.read(2 * PAGE as u64, &mut [0; PAGE]).unwrap();
     assert!(!is_damaged.load(Ordering::Acquire));
-    let error = file.read(3 * PAGE as u64, &mut [0; PAGE]).unwrap_err();
+    let error = io::Error::from(file.read(3 * PAGE as u64, &mut [0; PAGE]).unwrap_err());
     assert_eq!(error.to_string(), "the file is damaged: the disk cannot read it: a bad sector");
     assert!(is_damaged.load(Ordering::Acquire));
 }

@@ -47,7 +47,7 @@ pub(crate) struct DevCommand {
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// Change the cluster's setting 'cache': strict (changes return when the servers have them) or full (as on a local
-    /// disk, changes are durable after fsync) [default: unchanged; strict in a new cluster]
+    /// disk, changes are durable after fsync) [default: unchanged; full in a new cluster]
     #[arg(long, value_name = "MODE")]
     cache: Option<CacheMode>,
     /// Serve ZooKeeper clients on 127.0.0.1, at this TCP port and the next two; they see the mount's directory zk

@@ -190,7 +190,7 @@ fn only_callers_reads_the_proc_of_other_processes() {
 fn no_code_depends_on_a_protocol_outside_the_window() {
     let mut found = Vec::new();
     for path in sources() {
-        let text = std::fs::read_to_string(&path).expect("a source is text");
+        let text = fs::read_to_string(&path).expect("a source is text");
         let is_table = path.ends_with("protocol/src/version.rs");
         for (number, line) in production_lines(&path, &text) {
             let is_third = is_table

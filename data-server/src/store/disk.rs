@@ -4,7 +4,7 @@
 use std::{
     fmt,
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, IoSliceMut, Read},
+    io::{self, IoSliceMut},
     num::NonZeroU64,
     os::{
         fd::AsRawFd,

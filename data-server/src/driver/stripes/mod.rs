@@ -22,7 +22,7 @@ use crate::pg::cold::{Layout, Shared};
 use bytes::Bytes;
 use crush::CrushMap;
 use protocol::call::{self, Call, Response};
-use protocol::cold::{Orders, PoolReport, Reply, Report, Request};
+use protocol::cold::{Orders, Reply, Report, Request};
 use protocol::transport::Connection;
 use protocol::transport::rpc::RpcClient;
 use protocol::{PoolId, channel_kind, monitor};
