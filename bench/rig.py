@@ -33,6 +33,12 @@ def enter_private_network(mtu: int) -> None:
     run("ip", "link", "set", "lo", "up", "mtu", mtu)
 
 
+def keep_processors_awake() -> None:
+    """Keeps idle processors out of deep sleep until this program ends. zabfs does that for itself; its peers get the same."""
+    with contextlib.suppress(FileNotFoundError):
+        os.write(os.open("/dev/cpu_dma_latency", os.O_WRONLY), bytes(4))
+
+
 def processes(cluster: Path) -> dict[str, list[int]]:
     """Process ids by role: leader, follower, data and mount."""
     roles: dict[str, list[int]] = {}
