@@ -106,6 +106,11 @@ def test_a_full_claim_grows():
     until(lambda: name not in zabfs("snapshot", "list") + zabfs("snapshot", "schedule") + zabfs("quota", "list"))
 
 
+def test_the_cluster_has_the_settings_of_every_new_one():
+    found = [zabfs("config", "get", name).strip() for name in ("cache", "fuseblk", "pg_autoscale")]
+    assert found == ["full", "on", "on"]
+
+
 def test_a_volume_from_the_trash_is_not_deleted_again():
     zabfs("config", "set", "trash", "1d")
     undone = claim("undone", storageClassName=None)
