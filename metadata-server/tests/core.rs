@@ -255,7 +255,9 @@ impl Rig {
                 }
                 Action::Push { client, push } => self.pushed.push((client, push)),
                 Action::Notice { client, notice } => self.notices.push((client, notice)),
-                Action::AskDataServers(asked) if asked.calls.iter().all(|(.., call)| is_trim(call)) => {
+                Action::AskDataServers(asked)
+                    if asked.calls.first().is_some_and(|(.., call)| is_trim(call)) =>
+                {
                     self.trims.push(asked.number)
                 }
                 Action::AskDataServers(calls) => self.data_calls.push(calls),
@@ -424,6 +426,8 @@ fn a_heartbeat_is_answered_after_a_round_that_began_after_it() {
 #[test]
 fn a_session_whose_end_is_under_way_is_not_renewed() {
     let mut rig = Rig::new();
+    // The leader records its term.
+    rig.pass(100, &[]);
     let owner = rig.open(1);
     while rig.quorum.proposed.is_empty() {
         rig.ms += 100;

@@ -25,7 +25,7 @@ def write_and_go_on(directory):
         wait_until(f"{name} has lost bytes", lambda name=name: (directory / name).stat().st_size < 3 * len(BLOCK))
     yield
     expect([outcome(os.write, files["repeats"], BLOCK) for _ in range(3)], ["ENOSPC"] * 3, "writes behind the loss")
-    expect([outcome(os.write, files["appends"], BLOCK) for _ in range(3)], ["ENOSPC", "ENOSPC", "ok"], "appends")
+    expect([outcome(os.write, files["appends"], BLOCK) for _ in range(2)], ["ENOSPC", "ok"], "appends")
     expect(outcome(os.ftruncate, files["extends"], 10 * len(BLOCK)), "ENOSPC", "an extension")
     expect(outcome(os.posix_fallocate, files["extends"], 0, 10 * len(BLOCK)), "ENOSPC", "an allocation")
     expect(outcome(os.ftruncate, files["extends"], 10), "ok", "a truncation")

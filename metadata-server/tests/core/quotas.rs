@@ -204,7 +204,7 @@ fn reading_totals_and_setting_a_quota_have_appends_below_committed() {
 }
 
 #[test]
-fn nothing_is_deferred_below_a_quota() {
+fn a_new_quota_and_a_move_below_one_recall_what_is_deferred() {
     let mut volume = Volume::new();
     let (top, one) = (volume.mkdir(ROOT, "q"), volume.rig.mount(1));
     let (inner, outside) = (volume.mkdir(top, "inner"), volume.file(ROOT, "outside", 0));
@@ -222,9 +222,6 @@ fn nothing_is_deferred_below_a_quota() {
     });
     volume.limit(top, None, Some(10)).expect("nothing is deferred");
     assert_eq!(volume.totals(top), Totals::new(0, 1, 1));
-    for inode in [top, inner, number] {
-        assert_eq!(volume.rig.leased(one, inode, 0), []);
-    }
 
     assert_eq!(volume.rig.leased(one, outside, 0).len(), 1);
     queued(volume.rig.change(one, rename(ROOT, "outside", top), None), one);

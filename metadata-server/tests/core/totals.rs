@@ -361,7 +361,7 @@ fn a_tree_of_an_earlier_format_is_counted_while_it_changes() {
     assert_eq!(volume.totals(last.0), Totals::new(111 + 12 + 6, 4, 1));
     assert_eq!(volume.totals(ROOT), Totals::new(DIRECTORIES * 10 + 109, DIRECTORIES + 2, DIRECTORIES + 1));
     let format = volume.rig.core.machine().committed().get(&key::system("format_version")).expect("memory");
-    assert_eq!(format, Some(encode(&9u32)));
+    assert_eq!(format, Some(encode(&13u32)));
     volume.assert_clean();
 }
 

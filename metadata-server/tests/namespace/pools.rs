@@ -192,7 +192,7 @@ fn what_is_fixed_is_refused_and_what_is_unwise_is_said() {
     let one = |settings: PoolSettings| settings;
     let groups = |pg_num| one(PoolSettings { pg_num: Some(pg_num), ..PoolSettings::default() });
     assert!(why(cluster.set("data", groups(31))).contains("never merged"));
-    assert!(why(cluster.set("data", groups(4097))).contains("1 to 4096"));
+    assert!(why(cluster.set("data", groups(32_769))).contains("1 to 32768"));
     assert!(why(cluster.set("nothing", sizes(2, 1))).contains("no pool"));
     assert!(
         why(cluster.set("data", PoolSettings { size: Some(1), ..PoolSettings::default() }))

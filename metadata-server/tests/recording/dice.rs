@@ -178,6 +178,9 @@ impl<'de> Deserializer<'de> for &mut Dice {
             visitor.visit_seq(Fields(dice, Vec::from(fields).into_iter()))
         };
         deserialize_enum(_name: &'static str, variants: &'static [&'static str]) |dice, visitor| {
+            if variants.is_empty() {
+                return Err(serde::de::Error::custom("a retired variant"));
+            }
             let name = dice.forced.pop().unwrap_or_else(|| dice.pick(variants));
             let index = variants.iter().position(|other| *other == name).expect(name);
             dice.variants.push(name);

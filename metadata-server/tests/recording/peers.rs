@@ -29,7 +29,7 @@ pub(super) const FREQUENT: &[&str] = &[
     "Meta", "Meta", "Meta Read", "Meta Read", "Meta Write", "Meta Write", "Meta Write", "Meta Write Create File",
     "Meta Write Create File", "Meta Write Create Directory", "Meta Write Rename", "Meta Write Unlink", "Meta Write Lock",
     "Meta Write Setxattr", "Meta OpenFile", "Meta CloseFile", "ConditionalWrite", "Fetch", "Fetch", "ChangeLease",
-    "ChangeLease", "Batch", "ExtendedBatch", "ChangeZnodes", "ReadZnode", "Coordinate", "ReadCoordination", "Monitor", "Quota",
+    "ChangeLease", "ExtendedBatch", "ExtendedBatch", "ChangeZnodes", "ReadZnode", "Coordinate", "ReadCoordination", "Monitor", "Quota",
     "Trash", "Trash Restore", "Snapshot", "Snapshot", "Snapshot Create", "Snapshot Restore", "ChangeObjects", "ReadObjects",
     "AccessKeys", "Report", "ChangeObjects Put", "Meta ChangePool",
 ];

@@ -333,7 +333,13 @@ fn a_sync_says_what_was_done_and_reads_at_a_revision_wait_for_it() {
         // One of the future waits: here until it comes, there until the server gives up.
         let reader = cluster.connect(Role::Client, "reader", 3).await;
         let (waited, _) = tokio::join!(reader.ask(lookup(Revision(at.0 + 1))), writer.create("b", None));
-        assert!(matches!(waited, Ok(MetaReply::ReadAt { answer: ReadAnswer::Attr(_), .. })), "{waited:?}");
+        let Ok(MetaReply::ReadAt { revision: waited_for, answer }) = waited else { panic!("{waited:?}") };
+        let Ok(MetaReply::Revision(last)) = writer.caller.ask(MetaRequest::Sync).await else {
+            panic!("no sync")
+        };
+        // A new leader's own transactions may come before the creation.
+        let is_sole = last.0 == at.0 + 1;
+        assert!(waited_for > at && (matches!(answer, ReadAnswer::Attr(_)) || !is_sole), "{answer:?}");
         let begun = Instant::now();
         let never = reader.ask(lookup(Revision(u64::MAX))).await;
         assert!(matches!(never, Err(MetaError::Behind { .. })), "{never:?}");

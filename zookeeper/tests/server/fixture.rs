@@ -137,6 +137,17 @@ impl Fixture {
         self.serve_ready();
     }
 
+    /// Likewise, while these connections ping and the leader renews their sessions.
+    pub(crate) fn advance_renewed(&mut self, ms: u64, ids: &[ConnectionId]) {
+        for &id in ids {
+            self.ping(id);
+            self.read(id);
+        }
+        self.advance(ms);
+        self.forwarded();
+        self.server.handle_renewed(self.renewal.unwrap(), self.now);
+    }
+
     pub(crate) fn serve(&mut self, id: ConnectionId) {
         while self.server.serve(id, &self.tree, self.now) {}
     }

@@ -23,7 +23,7 @@ fn connections_are_limited_and_need_a_handshake_in_time() {
     let mut f = Fixture::with(config);
     let (established, silent) = (f.connect(), f.accept());
     assert_eq!(f.server.handle_connected(([10, 0, 0, 7], 1).into(), 0), None);
-    f.advance(HANDSHAKE_TIMEOUT_MS);
+    (0..HANDSHAKE_TIMEOUT_MS / 1000).for_each(|_| f.advance_renewed(1000, &[established]));
     assert!(f.server.is_finished(silent) && !f.server.is_finished(established));
     f.server.handle_disconnected(silent, f.now);
     f.connect();

@@ -87,10 +87,7 @@ fn a_snapshot_or_a_lost_request_closes_connections() {
     f.send_set(writer, 1, "/a", "");
     for _ in 0..RECEIPT_TIMEOUT_MS / 1000 {
         assert!(!f.server.is_finished(writer));
-        [writer, idle].into_iter().for_each(|id| f.ping(id));
-        f.advance(1000);
-        f.forwarded();
-        f.server.handle_renewed(f.renewal.unwrap(), f.now);
+        f.advance_renewed(1000, &[writer, idle]);
     }
     assert!(f.server.is_finished(writer) && !f.server.is_finished(idle));
     f.server.handle_snapshot(f.now);

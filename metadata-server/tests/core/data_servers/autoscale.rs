@@ -28,7 +28,8 @@ fn an_older_cluster_is_told_the_command_until_an_administrator_chooses() {
     let mut farm = Farm::new(version::NEWEST);
     farm.rig = upgrade::of_the_first_release(&farm);
     farm.admin = Owner { connection: farm.rig.connect_as(Certificate::Admin), ..farm.admin };
-    let Ok(MetaReply::Session { session, .. }) = farm.rig.answer(farm.admin.connection, opens(77)) else {
+    let open = MetaRequest::OpenSession { nonce: 77, timeout_ms: 300_000, info: Default::default() };
+    let Ok(MetaReply::Session { session, .. }) = farm.rig.answer(farm.admin.connection, open) else {
         panic!("a session")
     };
     farm.admin.session = session;

@@ -2,6 +2,7 @@
 
 use super::*;
 use metadata_server::state::prep::load;
+use metadata_server::state::record::Progress;
 use protocol::version::{NEWEST, OLDEST};
 
 /// A cluster of the oldest version whose leader and first two data servers are new.
@@ -74,6 +75,8 @@ fn an_older_server_that_is_not_in_the_map_yet_is_an_obstacle() {
 /// A leader of the same state without a version, as the first release wrote it.
 pub(super) fn of_the_first_release(farm: &Farm) -> Rig {
     let mut rows = BTreeMap::from_iter(farm.rig.core.rows().expect("memory"));
+    let progress = Progress { zab_epoch: 0, counter: 0, ..farm.rig.core.machine().progress() };
+    rows.insert(key::system("progress"), postcard::to_vec(&progress).expect("it encodes").into());
     rows.remove(&key::system("protocol_version"));
     rows.remove(&key::system("setting_pg_autoscale"));
     rows.insert(key::system("format_version"), postcard::to_vec(&9_u32).expect("it encodes").into());
