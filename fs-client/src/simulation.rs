@@ -89,6 +89,20 @@ pub enum Race {
     ReaderBlockedWithoutFill,
     /// A lookup keeps its file, because its caller has used up the kernel's retry after `ESTALE`.
     LookupAfterLastRetry,
+    /// A caller with the current size is blocked throughout a grace period, and may zero a page after the next growth.
+    CallerOutlastsGracePeriod,
+    /// An unseen caller's `stat` has a size that the file has outgrown, which is no sign of a truncation.
+    OutgrownUnseenStat,
+    /// In a fenced view, a call that forces a size waits for a starved caller with a smaller one.
+    RivalInView,
+    /// A correction is discarded, because a caller with a smaller size still waits for a page.
+    CorrectionBesideBlockedCaller,
+    /// A `read` that has yielded its turn to an unseen caller has to yield it again.
+    ReadYieldsAgain,
+    /// In a fenced view, an untaken size has the kernel discard an attempt to put a new mode in place.
+    ModeBesideUntakenSize,
+    /// The retry after `ESTALE` has waited in the kernel for longer than retries take, and gets a twin again.
+    LateRetryMeetsTwin,
 }
 
 /// Stands for the [`Notifier`](crate::fuse::Notifier).

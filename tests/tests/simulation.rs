@@ -51,6 +51,7 @@ struct Kind {
     has_library: bool,
     has_snapshots: bool,
     caching: Option<sim::Caching>,
+    is_overloaded: bool,
 }
 
 const PLAIN: Kind = Kind {
@@ -60,6 +61,7 @@ const PLAIN: Kind = Kind {
     has_library: false,
     has_snapshots: false,
     caching: None,
+    is_overloaded: false,
 };
 const FULL: Kind = Kind { flag: " --cache full", caching: Some(sim::Caching::Full), ..PLAIN };
 const LOSSES: Kind = Kind { run: sim::run_with_losses, flag: " --losses", ..PLAIN };
@@ -67,6 +69,8 @@ const ZOOKEEPER: Kind = Kind { run: sim::run_with_zookeeper, flag: " --zookeeper
 /// As long as `sim`'s default.
 const CONTENTS: Kind = Kind { run: sim::run_with_contents, flag: " --data", simulated_ms: 108_000, ..PLAIN };
 const SNAPSHOTS: Kind = Kind { flag: " --data --snapshots", has_snapshots: true, ..CONTENTS };
+const OVERLOADED: Kind =
+    Kind { flag: " --overloaded", is_overloaded: true, simulated_ms: CONTENTS.simulated_ms, ..PLAIN };
 
 impl Kind {
     fn live(&self, seed: u64) -> Report {
@@ -77,6 +81,7 @@ impl Kind {
                 has_library: self.has_library,
                 has_snapshots: self.has_snapshots,
                 caching: self.caching,
+                is_overloaded: self.is_overloaded,
                 ..Variant::default()
             },
             TraceMode::Off,
@@ -240,23 +245,25 @@ fn search(kind: &Kind, first: u64, situation: &str, has_it: impl Fn(&Counts) -> 
 /// Long runs found a bug in each of these.
 #[test]
 fn mounts_that_meet_rare_races_keep_every_promise() {
-    for (race, kind, first) in [
-        (Race::CorrectionDuringGrowth, FULL, 0),
-        (Race::DisjointInlineWrite, LOSSES, 1),
-        (Race::FillDuringResize, FULL, 19),
-        (Race::ReaderBlockedWithoutFill, FULL, 7),
-        (Race::LookupAfterLastRetry, PLAIN, 0),
+    for (race, first) in [
+        (Race::CorrectionDuringGrowth, 0),
+        (Race::DisjointInlineWrite, 5),
+        (Race::FillDuringResize, 50),
+        (Race::ReaderBlockedWithoutFill, 6),
+        (Race::LookupAfterLastRetry, 3),
+        (Race::CallerOutlastsGracePeriod, 0),
+        (Race::OutgrownUnseenStat, 0),
+        (Race::RivalInView, 0),
+        (Race::ReadYieldsAgain, 9_100_167),
+        (Race::ModeBesideUntakenSize, 15),
     ] {
-        search(&kind, first, &format!("{race:?}"), |counts| counts.races.contains(&race));
+        search(&OVERLOADED, first, &format!("{race:?}"), |counts| counts.races.contains(&race));
     }
 }
 
 #[test]
 fn starved_threads_uncover_nothing_stale() {
-    let (variant, mut total) = (Variant { is_overloaded: true, ..Variant::default() }, Counts::default());
-    for seed in 0..size(10, 200) {
-        total.add(&sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap().counts);
-    }
+    let (total, _) = OVERLOADED.total(0..size(10, 200));
     let needed = [
         "MappingsKeepTheirBytes",
         "StatShowsGrowth",
@@ -268,66 +275,29 @@ fn starved_threads_uncover_nothing_stale() {
     assert_exercised(&total, |name| needed.contains(&name));
 }
 
-/// A caller with the current size is blocked throughout a grace period, and zeroes a page after the next growth.
-#[test]
-fn a_blocked_caller_outlasts_a_grace_period() {
-    let variant = Variant { caching: Some(sim::Caching::Full), ..Variant::default() };
-    let mut total = Counts::default();
-    for seed in 33_100_077..33_100_081 {
-        total.add(&sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap().counts);
-    }
-    assert_exercised(&total, |name| name == "MappingsKeepTheirBytes");
-}
-
 /// A primary cannot read a write that it alone has, and takes over again while the other member is away.
 #[test]
 fn an_unreadable_write_that_was_never_acknowledged_is_undone() {
     search(&CONTENTS, 1, "a reinstatement", |counts| counts.reinstatements > 0);
 }
 
-/// An unseen `stat` has an outgrown size. No correction for it may hide the kernel's size from a `chmod`, or overtake a
-/// starved caller.
+/// Pinned for [`Race::CorrectionBesideBlockedCaller`], which no known seed has.
 #[test]
-fn an_outgrown_stat_zeroes_no_mapping() {
-    let variant = Variant { is_overloaded: true, ..Variant::default() };
-    let report = sim::run(38_400_011, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
-    assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
+fn cached_writes_show_no_zeros() {
+    assert_exercised(&OVERLOADED.live(9_100_157).counts, |name| name == "ReadsEndWithTheFile");
 }
 
-/// A starved caller takes a size in a fenced view, and one of the view's own calls is about to overtake it.
+/// No known seed has [`Race::LateRetryMeetsTwin`], so this demands only that a lost name is at stake.
 #[test]
-fn growth_in_a_view_zeroes_no_mapping() {
-    let variant = Variant { is_overloaded: true, ..Variant::default() };
-    for seed in [44_200_041, 44_200_049] {
-        let report = sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
-        assert_exercised(&report.counts, |name| name == "MappingsKeepTheirBytes");
-    }
-}
-
-/// In the first world another mount cuts a file during a cached write, whose page a starved caller then waits for. In the second
-/// a read yields its turn again and again while an unseen writer is starved.
-#[test]
-fn cached_writes_show_no_zeros_and_fail_no_read() {
-    let variant = Variant { is_overloaded: true, ..Variant::default() };
-    for seed in [9_100_157, 9_100_167] {
-        let report = sim::run(seed, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
-        assert_exercised(&report.counts, |name| name == "ReadsEndWithTheFile");
-    }
-}
-
-/// In a fenced view, an untaken size has the kernel discard the first attempts to put a new mode in place.
-#[test]
-fn a_view_takes_a_new_mode_beside_an_untaken_size() {
-    let variant = Variant { is_overloaded: true, ..Variant::default() };
-    let report = sim::run(45_000_108, CONTENTS.simulated_ms, variant, TraceMode::Off).unwrap();
-    assert_exercised(&report.counts, |name| name == "AccessFollowsModes");
-}
-
-/// A directory's lock holds up both the expiry of a lost name and the retry of an `open` that met a twin, for 11 s.
-#[test]
-fn a_retry_that_waited_in_the_kernel_opens_its_twin() {
-    let report = Kind { simulated_ms: CONTENTS.simulated_ms, ..PLAIN }.live(500_010);
-    assert_exercised(&report.counts, |name| name == "RenamesCarryNoStaleName");
+fn a_rename_beside_a_lost_name_carries_no_stale_one() {
+    let has_it =
+        |counts: &Counts| !counts.exercised.missing().iter().any(|name| name == "RenamesCarryNoStaleName");
+    search(
+        &Kind { simulated_ms: CONTENTS.simulated_ms, ..PLAIN },
+        500_017,
+        "a rename beside a lost name",
+        has_it,
+    );
 }
 
 #[test]

@@ -131,6 +131,9 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
                 decided.linearizable += report.decided.linearizable;
                 decided.undecided += report.decided.undecided;
                 decided.calls += report.decided.calls;
+                for race in report.counts.races.difference(&total.races).filter(|_| cli.coverage) {
+                    println!("seed {seed} is the first with {race:?}");
+                }
                 total.add(&report.counts);
             }
             Err(failure) => {

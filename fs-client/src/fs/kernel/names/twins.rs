@@ -17,6 +17,7 @@ use crate::fs::ZabFs;
 use crate::fs::fenced::ViewId;
 use crate::fuse::{Entry, Operation, RequestHeader};
 use crate::os::boottime;
+use crate::simulation::{Race, note_race};
 use crate::special::Node;
 use protocol::{Attr, Errno, FileKind, InodeId};
 use std::cell::RefCell;
@@ -163,9 +164,10 @@ impl ZabFs {
             _ => return Ok(()),
         };
         self.names.twins.forget(node);
-        let is_retry = self.names.twins.take_early(thread, inode, &lost)
-            || self.names.vanished.was_told_within(thread, RETRIES_WITHIN);
-        if !needs_inode && is_retry {
+        let was_told_early = self.names.twins.take_early(thread, inode, &lost);
+        let is_recent = self.names.vanished.was_told_within(thread, RETRIES_WITHIN);
+        if !needs_inode && (was_told_early || is_recent) {
+            note_race(Race::LateRetryMeetsTwin, || !is_recent);
             return Ok(());
         }
         let (until, mut backoff) = (Instant::now() + self.expiry_timeout(), Backoff::short());

@@ -15,6 +15,7 @@ use crate::core::padding::{Handover, Sizing};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
 use crate::os;
+use crate::simulation::{Race, note_race};
 use protocol::{Attr, Errno, FileKind};
 use std::rc::Rc;
 use std::time::Duration;
@@ -70,6 +71,7 @@ impl ZabFs {
         if is_correction && let overtaken @ [_, ..] = &self.overtaken_by(&attr)[..] {
             // Not for those that wait for a page: its fill may be waiting for this.
             Box::pin(self.outwait_visible(&self.pages.get(attr.inode), overtaken)).await;
+            note_race(Race::CorrectionBesideBlockedCaller, || !self.overtaken_by(&attr).is_empty());
         }
         let is_unproven = attr.kind == FileKind::File
             && !self.has_size(request.node, attr.size)
@@ -90,12 +92,14 @@ impl ZabFs {
         }
         if is_tended || self.may_hide(request, &attr, asker) {
             let node = self.pages.get(attr.inode);
-            let until = os::boottime() + PROOF_TIMEOUT;
+            let (until, mut yields) = (os::boottime() + PROOF_TIMEOUT, 0);
             let agreed = loop {
                 match Box::pin(self.agree_on_size(request, &node, attr, asker)).await {
                     Err(Errno::EAGAIN) if asker == Asker::Stat => attr = self.stat(request).await?,
                     // It has yielded its turn, perhaps.
                     Err(Errno::EINTR) if os::boottime() < until => {
+                        yields += 1;
+                        note_race(Race::ReadYieldsAgain, || reads && yields > 1);
                         attr = self.stat_through(request, handle).await?;
                     }
                     agreed => break agreed,
@@ -245,6 +249,7 @@ impl ZabFs {
         }
         let current = self.stat(request).await?;
         if largest <= current.size {
+            note_race(Race::OutgrownUnseenStat, || true);
             Ok(current)
         } else {
             self.forget_larger_size(request, node, current).await

@@ -13,6 +13,8 @@ use super::FilePages;
 use crate::core::padding::{Sizing, Untaken};
 use crate::fs::ZabFs;
 use crate::fuse::RequestHeader;
+use crate::simulation::{Race, note_race};
+use crate::special;
 use protocol::{Attr, FileKind, InodeId};
 use std::rc::Rc;
 use std::time::Duration;
@@ -62,6 +64,7 @@ impl ZabFs {
         self.outwait_visible(&node, &forced).await;
         if let Some(size) = size {
             let rivals: Vec<_> = self.known_sizes().answers.rivals(id, size).collect();
+            note_race(Race::ModeBesideUntakenSize, || !rivals.is_empty());
             self.outwait_seen(&node, &rivals).await;
         }
     }
@@ -83,6 +86,7 @@ impl ZabFs {
     /// Returns when there are none. While the operation counts as being answered, only a correction adds one.
     pub(super) async fn outwait_zeroing(self: &Rc<Self>, node: &Rc<FilePages>, end: u64) {
         while let zeroing @ [_, ..] = &self.zeroing_below(node, end)[..] {
+            note_race(Race::RivalInView, || special::is_local(self.node_id(node.inode)));
             self.outwait_seen(node, zeroing).await;
         }
     }

@@ -108,6 +108,12 @@ impl ZabFs {
         self.outwait_dropping(node, &below).await;
         // Those with larger sizes may still be blocked, and zero a page after this grace period.
         let is_left = |answer: &Untaken| self.known_sizes().answers.is_untaken(answer);
+        note_race(Race::CallerOutlastsGracePeriod, || {
+            zeroing
+                .iter()
+                .filter_map(Awaited::answer)
+                .any(|it| it.thread != 0 && it.size >= size && is_left(&it))
+        });
         zeroing
             .iter()
             .filter_map(Awaited::answer)
