@@ -82,7 +82,6 @@ impl Kind {
                 has_snapshots: self.has_snapshots,
                 caching: self.caching,
                 is_overloaded: self.is_overloaded,
-                ..Variant::default()
             },
             TraceMode::Off,
         )

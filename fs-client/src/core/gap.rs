@@ -26,7 +26,7 @@ impl<P: PartialEq + Copy> Gap<P> {
             Self::Untold(errno) => (Err(errno), Some(Self::Told(errno, position))),
             Self::Doubted(errno, at) if at == position => (Err(errno), Some(Self::Told(errno, at))),
             Self::Told(errno, _) | Self::Doubted(errno, _) if offset > size => (Err(errno), Some(self)),
-            Self::Told(..) | Self::Doubted(..) => (Ok(()), Some(self).filter(|_| offset < size)),
+            Self::Told(..) | Self::Doubted(..) => (Ok(()), (offset < size).then_some(self)),
         }
     }
 

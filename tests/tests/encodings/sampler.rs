@@ -19,8 +19,8 @@ const WORDS: [&str; 7] = ["a:1", "bb:2", "c:33", "d:4", "e:555", "ff:6", "g:7"];
 #[derive(Default)]
 pub(super) struct Coverage {
     reached: BTreeSet<String>,
-    /// Every variant of the enums that were met, reached or not.
-    variants: BTreeSet<String>,
+    /// The enums that were met, with every variant, reached or not.
+    enums: BTreeMap<String, &'static [&'static str]>,
 }
 
 impl Coverage {
@@ -38,9 +38,7 @@ impl Coverage {
             let value = T::deserialize(&mut sampler);
             let Sampler { choices, found, .. } = sampler;
             let is_new = found.reached.iter().any(|place| !self.reached.contains(place));
-            for (owner, variants) in found.enums {
-                self.variants.extend(variants.iter().map(|variant| format!("{owner}::{variant}")));
-            }
+            self.enums.extend(found.enums);
             fruitless += 1;
             if let (Ok(value), true) = (value, is_new) {
                 self.reached.extend(found.reached);
@@ -53,8 +51,12 @@ impl Coverage {
     }
 
     /// The variants that no sample has.
-    pub(super) fn missed(&self) -> Vec<&String> {
-        self.variants.difference(&self.reached).filter(|name| !name.contains("::Retired")).collect()
+    pub(super) fn missed(&self) -> Vec<String> {
+        let all = self
+            .enums
+            .iter()
+            .flat_map(|(owner, variants)| variants.iter().map(move |variant| format!("{owner}::{variant}")));
+        all.filter(|name| !self.reached.contains(name) && !name.contains("::Retired")).collect()
     }
 }
 
