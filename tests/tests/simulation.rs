@@ -250,14 +250,28 @@ fn mounts_that_meet_rare_races_keep_every_promise() {
         (Race::FillDuringResize, 50),
         (Race::ReaderBlockedWithoutFill, 6),
         (Race::LookupAfterLastRetry, 3),
-        (Race::CallerOutlastsGracePeriod, 0),
-        (Race::OutgrownUnseenStat, 0),
-        (Race::RivalInView, 0),
-        (Race::ReadYieldsAgain, 9_100_167),
-        (Race::ModeBesideUntakenSize, 15),
     ] {
         search(&OVERLOADED, first, &format!("{race:?}"), |counts| counts.races.contains(&race));
     }
+}
+
+/// Each race is met in a world where the invariant that it broke is at stake.
+#[test]
+fn races_of_starved_callers_break_no_invariant() {
+    for (race, invariant, first) in [
+        (Race::CallerOutlastsGracePeriod, "MappingsKeepTheirBytes", 0),
+        (Race::OutgrownUnseenStat, "MappingsKeepTheirBytes", 0),
+        (Race::RivalInView, "MappingsKeepTheirBytes", 0),
+        (Race::ReadYieldsAgain, "ReadsEndWithTheFile", 9_100_167),
+        (Race::ModeBesideUntakenSize, "AccessFollowsModes", 15),
+    ] {
+        let has_both = |counts: &Counts| counts.races.contains(&race) && is_at_stake(counts, invariant);
+        search(&OVERLOADED, first, &format!("{race:?} and {invariant}"), has_both);
+    }
+}
+
+fn is_at_stake(counts: &Counts, invariant: &str) -> bool {
+    !counts.exercised.missing().iter().any(|name| name == invariant)
 }
 
 #[test]
@@ -289,8 +303,7 @@ fn cached_writes_show_no_zeros() {
 /// No known seed has [`Race::LateRetryMeetsTwin`], so this demands only that a lost name is at stake.
 #[test]
 fn a_rename_beside_a_lost_name_carries_no_stale_one() {
-    let has_it =
-        |counts: &Counts| !counts.exercised.missing().iter().any(|name| name == "RenamesCarryNoStaleName");
+    let has_it = |counts: &Counts| is_at_stake(counts, "RenamesCarryNoStaleName");
     search(
         &Kind { simulated_ms: CONTENTS.simulated_ms, ..PLAIN },
         500_017,

@@ -214,7 +214,7 @@ fn check_sessions(tables: &Tables) {
                 "{id}: only a holder defers"
             );
         }
-        assert!(inode.sealed_by.is_none_or(|owner| holder == Some(owner)), "{id}: only a holder seals");
+        assert_eq!(inode.sealed_by, None, "{id}: no request seals a file");
     }
     for (key, _) in tables.of(key::PIN) {
         let (inode, session) = (InodeId(number(key, 1)), SessionId(number(key, 9)));
