@@ -106,17 +106,17 @@ impl Callers {
         }
     }
 
-    /// The same, and a wait for a page is told from other uninterruptible ones.
+    /// The same, but a sleep is confirmed, and a wait for a page is told from other uninterruptible ones.
     pub(crate) async fn examine(&self, thread: u32) -> Activity {
-        let activity = self.activity(thread);
-        if activity != Activity::AwaitsPage || self.model.get().is_some() {
-            return activity;
-        }
-        if look(move || progress::awaits_page(thread)).await == Some(true) {
-            activity
-        } else {
-            Activity::Asleep
-        }
+        let examined = match self.activity(thread) {
+            activity if self.model.get().is_some() => Some(activity),
+            Activity::MaySleep => look(move || progress::confirm_sleep(thread)).await,
+            Activity::AwaitsPage => {
+                look(move || progress::awaits_page(thread).then_some(Activity::AwaitsPage)).await.flatten()
+            }
+            activity => Some(activity),
+        };
+        examined.unwrap_or(Activity::Asleep)
     }
 
     /// A number for the wait for a page that the thread is in. Its next wait has another.

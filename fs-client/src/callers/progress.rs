@@ -2,6 +2,7 @@
 
 use super::caller::{Caller, is_gone};
 use crate::core::padding::Activity;
+use std::path::Path;
 use std::time::Duration;
 
 /// What a thread is doing. Any uninterruptible sleep counts as a wait for a page; see [`awaits_page`].
@@ -15,8 +16,30 @@ pub(crate) fn activity(thread: u32) -> Activity {
         None | Some(b'Z' | b'X') => Activity::Gone,
         Some(b'R') => Activity::Runnable(processor_time(thread).unwrap_or_default()),
         Some(b'D') => Activity::AwaitsPage,
+        Some(b'S') => Activity::MaySleep,
         Some(_) => Activity::Asleep,
     }
+}
+
+/// What a thread is doing whose state is `S`. The kernel names the function in which it waits only once it has left the run
+/// queue. This can block.
+pub(crate) fn confirm_sleep(thread: u32) -> Activity {
+    let caller = Caller::of(thread);
+    // The kernel also shows 0 to a process that may not examine the thread, and then hides its links.
+    let is_queued = names_function(caller.path("wchan")) == Some(false)
+        && std::fs::read_link(caller.path("cwd")).is_ok()
+        && kernel_names_functions();
+    if is_queued { Activity::Runnable(processor_time(thread).unwrap_or_default()) } else { Activity::Asleep }
+}
+
+fn names_function(wchan: impl AsRef<Path>) -> Option<bool> {
+    std::fs::read(wchan).ok().map(|function| function != b"0")
+}
+
+/// Linux 5.12 to 5.15 may show 0 for every thread. Some thread of a mount always sleeps.
+fn kernel_names_functions() -> bool {
+    let mut threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    threads.any(|thread| names_function(thread.path().join("wchan")) == Some(true))
 }
 
 fn processor_time(thread: u32) -> Option<Duration> {
@@ -130,7 +153,7 @@ mod tests {
         let function = || std::fs::read_to_string(format!("/proc/{}/wchan", child.id())).unwrap();
         // The kernel shows 0 until the thread has left its run queue.
         let (shown, is_faulting) = loop {
-            let (is_asleep, shown) = (activity(child.id()) == Activity::Asleep, function());
+            let (is_asleep, shown) = (activity(child.id()) == Activity::MaySleep, function());
             let is_faulting = may_be_faulting(child.id());
             if is_asleep && shown == function() {
                 break (shown, is_faulting);
@@ -142,6 +165,17 @@ mod tests {
         assert!(["request_wait_answer", "folio_wait_bit_common"].into_iter().all(may_await_fill));
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn the_sleep_of_a_thread_on_a_pipe_is_confirmed() {
+        let mut child = Command::new("sh").args(["-c", "read line"]).stdin(Stdio::piped()).spawn().unwrap();
+        while activity(child.id()) != Activity::MaySleep || confirm_sleep(child.id()) != Activity::Asleep {
+            std::thread::yield_now();
+        }
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(confirm_sleep(u32::MAX), Activity::Asleep, "one that cannot be seen");
     }
 
     #[test]

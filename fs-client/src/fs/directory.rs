@@ -10,6 +10,7 @@ use crate::core::cache::Listed;
 use crate::engine::is_alias;
 use crate::fuse::{Directory, DirectoryEntry, Reply, RequestHeader};
 use protocol::{Errno, FileKind, InodeId};
+use std::rc::Rc;
 
 const AFTER_DOT: u64 = 1;
 const AFTER_DOTS: u64 = 2;
@@ -48,7 +49,7 @@ impl ZabFs {
 
     /// `false`: the answer is full.
     fn list(
-        &self,
+        self: &Rc<Self>,
         (thread, directory): (u32, InodeId),
         entry: &Listed,
         plus: bool,

@@ -14,6 +14,8 @@ pub enum Activity {
     Gone,
     /// It waits for something else than a page.
     Asleep,
+    /// It has marked itself as sleeping, but may have been preempted before it slept. A thread that wakes does that once more.
+    MaySleep,
     /// It waits for the lock of a page.
     AwaitsPage,
     /// It runs or waits for a processor, and has had one for this time in its life.
@@ -52,7 +54,7 @@ impl Progress {
                 Verdict::Blocked
             }
             Activity::Unseen if waited >= UNSEEN_MAX => Verdict::Unproven,
-            Activity::Unseen => Verdict::Running,
+            Activity::Unseen | Activity::MaySleep => Verdict::Running,
             Activity::Runnable(ran) => {
                 let is_current = *self.first.get_or_insert(ran) != ran;
                 match is_current && ran >= *self.base.get_or_insert(ran) + STEPS_MAX {
@@ -94,6 +96,11 @@ mod tests {
     fn a_thread_that_waited_for_a_page_begins_anew() {
         let seen = verdicts([ran(5), ran(6), Activity::AwaitsPage, ran(9), Activity::Asleep]);
         assert_eq!(seen[2..], [Verdict::Blocked, Verdict::Running, Verdict::Passed]);
+    }
+
+    #[test]
+    fn a_sleep_counts_only_when_it_is_confirmed() {
+        assert_eq!(verdicts([Activity::MaySleep, Activity::Asleep]), [Verdict::Running, Verdict::Passed]);
     }
 
     #[test]

@@ -133,13 +133,13 @@ impl ZabFs {
     }
 
     /// The caller has created this, in the directory of its request. It forces the size when it wakes.
-    pub(in crate::fs) fn note_creation(&self, request: RequestHeader, attr: &Attr) {
+    pub(in crate::fs) fn note_creation(self: &Rc<Self>, request: RequestHeader, attr: &Attr) {
         if attr.kind == FileKind::File {
             self.note_creator(request.pid, request.node, (self.node_id(attr.inode), attr.size));
         }
     }
 
-    pub(super) fn note_creator(&self, thread: u32, directory: u64, (id, size): (u64, u64)) {
+    pub(super) fn note_creator(self: &Rc<Self>, thread: u32, directory: u64, (id, size): (u64, u64)) {
         if self.kernel.callers().sees_threads(thread) {
             self.note_answer(thread, (id, size), Sizing::Creates);
         } else {

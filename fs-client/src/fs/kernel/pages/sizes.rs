@@ -2,7 +2,7 @@
 
 use super::FilePages;
 use super::write_through::Mtimes;
-use crate::core::padding::{Bounds, Holds, Sizes, Sizing, Untaken, Verdict};
+use crate::core::padding::{Activity, Bounds, Holds, Sizes, Sizing, Untaken, Verdict};
 use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::notify::Known;
 use crate::fuse::{Entry, Operation, Reply, RequestHeader};
@@ -10,6 +10,11 @@ use crate::os;
 use protocol::{Attr, FileKind, InodeId};
 use std::cell::{Ref, RefMut};
 use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::spawn_local;
+
+/// A busy thread settles its answer with its next call, which costs less than confirming a sleep.
+const NEXT_CALL_EXPECTED: Duration = Duration::from_millis(100);
 
 /// A call that extends a file without a write: its node, and the end that it asks for or the offset that it copies to.
 pub(in crate::fs) fn extension(node: u64, operation: &Operation) -> Option<(u64, u64)> {
@@ -136,7 +141,7 @@ impl ZabFs {
     }
 
     /// The thread is sent these attributes, in a reply that follows without a wait.
-    pub(in crate::fs) fn note_offer(&self, thread: u32, attr: &Attr) {
+    pub(in crate::fs) fn note_offer(self: &Rc<Self>, thread: u32, attr: &Attr) {
         let node = self.node_id(attr.inode);
         if attr.kind != FileKind::File {
             return;
@@ -158,7 +163,7 @@ impl ZabFs {
     }
 
     /// The same for an entry, which cannot wait. If its size might show padding the kernel is made to discard it, and to ask.
-    pub(in crate::fs) fn offer_entry(&self, thread: u32, directory: u64, entry: &Entry) {
+    pub(in crate::fs) fn offer_entry(self: &Rc<Self>, thread: u32, directory: u64, entry: &Entry) {
         if entry.attr.kind == FileKind::File
             && !self.has_size(entry.node, entry.attr.size)
             && self.is_unseen_user(thread, entry.attr.inode)
@@ -220,7 +225,7 @@ impl ZabFs {
         }
     }
 
-    pub(in crate::fs) fn note_answer(&self, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
+    pub(in crate::fs) fn note_answer(self: &Rc<Self>, thread: u32, (id, size): (u64, u64), sizing: Sizing) {
         let thread = if self.kernel.callers().sees_threads(thread) { thread } else { 0 };
         let others = self.sizes().answers.note(os::boottime(), thread, (id, size), sizing);
         if let Some(node) =
@@ -247,12 +252,17 @@ impl ZabFs {
         self.inode(self.outside(node).1)
     }
 
-    /// Whether one look ends the wait for an answer.
-    fn sweep(&self, answer: &Untaken) -> bool {
-        self.settle_answer(
-            answer,
-            answer.judge(self.kernel.callers().activity(answer.thread), os::boottime()),
-        )
+    /// Whether one look ends the wait for an answer. A sleep is confirmed in the background.
+    fn sweep(self: &Rc<Self>, answer: &Untaken) -> bool {
+        let (activity, now) = (self.kernel.callers().activity(answer.thread), os::boottime());
+        if activity == Activity::MaySleep && now >= answer.sent + NEXT_CALL_EXPECTED {
+            let (fs, answer) = (self.clone(), *answer);
+            spawn_local(async move {
+                let activity = fs.kernel.callers().examine(answer.thread).await;
+                fs.settle_answer(&answer, answer.judge(activity, now));
+            });
+        }
+        self.settle_answer(answer, answer.judge(activity, now))
     }
 
     pub(super) fn settle_answer(&self, answer: &Untaken, verdict: Verdict) -> bool {

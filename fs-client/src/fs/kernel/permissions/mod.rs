@@ -159,7 +159,12 @@ impl ZabFs {
     }
 
     /// The request has this answer.
-    pub(in crate::fs) fn note_permissions(&self, request: RequestHeader, reply: &Reply, sizing: Sizing) {
+    pub(in crate::fs) fn note_permissions(
+        self: &Rc<Self>,
+        request: RequestHeader,
+        reply: &Reply,
+        sizing: Sizing,
+    ) {
         let (node, attr) = match reply {
             Reply::Attributes(attr, _) | Reply::Statx(attr, _) => (request.node, attr),
             Reply::Entry(entry) if sizing != Sizing::Offers => (entry.node, &entry.attr),
