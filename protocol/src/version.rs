@@ -130,9 +130,9 @@ impl Versions {
         check_cluster(self.cluster)?;
         let is_old =
             |process: &&Process| process.version.as_ref().is_some_and(|version| version.newest < OLDEST);
-        self.processes.iter().find(is_old).map_or(Ok(()), |Process { kind, id, .. }| {
-Err(format!("{kind} {id} speaks no protocol version from {OLDEST} on: start it again with the release before"))
-})
+        let Some(Process { kind, id, .. }) = self.processes.iter().find(is_old) else { return Ok(()) };
+        let advice = "start it again with the release before";
+        Err(format!("{kind} {id} speaks no protocol version from {OLDEST} on: {advice}"))
     }
 }
 

@@ -15,7 +15,6 @@ use protocol::text::escape_message;
 use protocol::transport::rpc::RpcClient;
 use protocol::transport::{Endpoint, Expect};
 use protocol::{DataServerId, EntryName, InodeId, PgId, PoolId, channel_kind};
-use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,9 +26,8 @@ const CALL_PATIENCE: Duration = Duration::from_secs(10);
 /// Before a group is asked for again.
 const AGAIN: Duration = Duration::from_millis(300);
 
-/// An older server would close its connection over the second, so that opens with its first call.
-type Channels =
-    (RpcClient<DataRequest, DataResponse>, OnceCell<RpcClient<fragment::Request, fragment::Response>>);
+/// The channels to one data server.
+type Channels = (RpcClient<DataRequest, DataResponse>, RpcClient<fragment::Request, fragment::Response>);
 
 /// Connections to the leader and to primaries, made when needed.
 pub(crate) struct Ask {
@@ -88,8 +86,7 @@ impl Ask {
         pg: PgId,
         after: Option<GroupObject>,
     ) -> anyhow::Result<(Vec<(GroupObject, bool)>, Option<GroupObject>)> {
-        self.of_primary(pg, async |(server, (plain, client)), group| {
-            let client = client.get_or_init(|| RpcClient::new(plain.connection(), channel_kind::FRAGMENTS));
+        self.of_primary(pg, async |(server, (_, client)), group| {
             match client.call(&fragment::Request::Unreadable { group, after }, Bytes::new()).await?.0? {
                 fragment::Reply::Unreadable(chunks, next) => Ok((chunks, next)),
                 _ => bail!("data server {server} gave an answer of the wrong kind"),
@@ -144,8 +141,13 @@ impl Ask {
         let asking = async {
             if self.clients.get(&server).is_none_or(|(client, _)| client.connection().is_closed()) {
                 let connection = self.endpoint.connect(address, Expect::server(Role::Data, server.0)).await?;
-                self.clients
-                    .insert(server, (RpcClient::new(&connection, channel_kind::DATA), OnceCell::new()));
+                self.clients.insert(
+                    server,
+                    (
+                        RpcClient::new(&connection, channel_kind::DATA),
+                        RpcClient::new(&connection, channel_kind::FRAGMENTS),
+                    ),
+                );
             }
             ask((server, &self.clients[&server]), extent).await
         };

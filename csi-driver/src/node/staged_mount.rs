@@ -202,9 +202,10 @@ async fn obstacle(access: &Access, staged: &Staged, why: &str) -> anyhow::Result
     };
     let holder = client.exclusive_holder(".", &staged.lock_name()).await?.filter(|_| staged.is_exclusive);
     Ok(holder.map(|holder| {
-let session = holder.session();
+        let session = holder.session();
         Status::failed_precondition(format!(
-            "{directory} is a volume for one node, and {holder} has it. This pod starts when the pods there have ended; if that node hangs, run 'zabfs session evict {session}'"
+            "{directory} is a volume for one node, and {holder} has it. This pod starts when the pods there have ended; \
+             if that node hangs, run 'zabfs session evict {session}'"
         ))
     }))
 }

@@ -9,7 +9,7 @@
 //!
 //! Objects are equal if their sizes, versions, block checksums and holes are. So nothing depends on the member's log, which may
 //! be of a history that was rolled back. A listing stays true until the cursor reaches it: a member executes no write beyond its
-//! cursor, and a trim changes equal objects alike. A member of an older release leaves the holes out, and so gets every object.
+//! cursor, and a trim changes equal objects alike.
 
 use std::collections::{BTreeMap, BTreeSet};
 

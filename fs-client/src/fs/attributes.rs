@@ -241,7 +241,7 @@ fn figures(space: Space, state: Option<StateSize>) -> Statfs {
     /// What an empty file takes of the state, rounded up.
     const INODE_BYTES: u64 = 512;
     let block = u64::from(BLOCK_SIZE);
-    // An older leader does not tell its room. A program with a 32-bit `statfs` gets EOVERFLOW for more than 2³² inodes.
+    // A program with a 32-bit `statfs` gets EOVERFLOW for more than 2³² inodes.
     let free = state.map_or(space.free / block, |state| state.room_bytes / INODE_BYTES);
     let files = space.inodes.saturating_add(free).min(u32::MAX.into()).max(space.inodes).max(1);
     Statfs {

@@ -103,7 +103,7 @@ impl Upkeep {
         let ask = |facts: &Facts| {
             leader.map_or(Ok(None), |leader| facts.cluster().at(leader, TIMEOUT).trust().cloned())
         };
-        // An older leader refuses the question.
+        // Without an answer, certificates are still renewed by their age.
         let trust = self.env.drive(ask).await.unwrap_or_default();
         for tls in self.env.drive(|facts| facts.identity_dirs().cloned()).await.unwrap_or_default() {
             let next = match self.env.drive(|facts| renew_if_due(facts, leader, trust.as_ref(), &tls)).await {

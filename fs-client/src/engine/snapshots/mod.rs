@@ -7,7 +7,7 @@ pub(crate) use aliases::is_alias;
 
 use crate::core::cache::Listed;
 use crate::data::DataClient;
-use crate::meta::{MetaClient, MetaFailure};
+use crate::meta::MetaClient;
 use crate::os;
 use crate::snapshot::{JobSnapshot, SnapshotReader, UNEXPECTED};
 use aliases::{Aliases, Place};
@@ -119,8 +119,6 @@ impl Snapshots {
         match self.reader.ask(Request::Find { directory, name }).await {
             Ok(Reply::Found(snapshot, attr)) => Ok((snapshot, attr)),
             Ok(_) => Err(UNEXPECTED.into()),
-            // An older leader.
-            Err(MetaFailure::Refused(_)) => Err(Errno::ENOENT),
             Err(failure) => Err(failure.into()),
         }
     }
