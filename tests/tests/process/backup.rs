@@ -72,7 +72,6 @@ fn restored(scene: &Scene) -> anyhow::Result<()> {
     let appended = bytes(50, 900_000);
     let mut log = fs::File::create(mnt.join("log"))?;
     appended.chunks(60_000).try_for_each(|record| log.write_all(record))?;
-    cluster.configure("cache", "full")?;
     let backup = scene.scratch("backups")?.join("metadata.zabfs");
     let name = backup.to_str().context("a name")?;
     let said = zabfs(&cluster, &["metadata", "backup", name], LIMIT)?.success()?;

@@ -40,13 +40,14 @@ fn settings(scene: &Scene) -> anyhow::Result<()> {
     let shown = |line: &str| anyhow::Ok(serde_json::from_str::<Value>(&run(line)?)?);
     let client = format!("--identity {}", cluster.layout().identity("client").display());
 
+    run("config set cache strict")?;
     let before = scene.mount(&cluster, "before")?;
     refused("config get cash", "the settings are: cache")?;
     refused("config set cache fast", "takes strict or full, not 'fast'")?;
     refused("config set cache", "needs a value")?;
     refused("config set cache=full strict", "one too many")?;
     refused(&format!("config set cache full {client}"), "only administrators")?;
-    ensure!(run("config get cache")? == "strict\n", "the test's setting");
+    ensure!(run("config get cache")? == "strict\n", "a refused command has changed the setting");
 
     run("config set Cache=FULL\r")?;
     ensure!(run(&format!("config get cache {client}"))? == "full\n", "what a client reads");

@@ -25,10 +25,10 @@ pub(crate) const TESTS: &[Row] = &[
 
 const LIMIT: Duration = Duration::from_secs(120);
 /// Others wait that long for the leases of a dead mount.
-const SHORT_SESSION: &str = "cache=full,session_timeout=4";
+const SHORT_SESSION: &str = "session_timeout=4";
 
 fn visible(scene: &Scene) -> anyhow::Result<()> {
-    let stage = Stage::new(scene, Some("cache=full"))?;
+    let stage = Stage::with_strict_second(scene, None)?;
     let (mount, dir) = (stage.first_mount()?, stage.cluster.layout().dir().display().to_string());
     let binary = programs::zabfs_binary()?.display().to_string();
     let follower = Server::metadata(stage.cluster.leader(LIMIT)?.id % 3 + 1);
@@ -57,8 +57,10 @@ fn ensure_logged(cluster: &Cluster, path: &str) -> anyhow::Result<()> {
 fn fillable(scene: &Scene) -> anyhow::Result<Stage> {
     let settings = Settings { capacity: Some(400 << 20), ..Settings::default() };
     let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, settings, ..Options::default() })?;
-    let mounts =
-        [scene.mount_with(&cluster, "a", "cache=full,session_timeout=60")?, scene.mount(&cluster, "b")?];
+    let mounts = [
+        scene.mount_with(&cluster, "a", "session_timeout=60")?,
+        scene.mount_with(&cluster, "b", "cache=strict")?,
+    ];
     fs::write(mounts[1].join("ballast"), bytes(1, 12 << 20))?;
     fs::write(mounts[1].join("probe"), b"")?;
     Ok(Stage { cluster, mounts })
@@ -90,13 +92,13 @@ fn no_space(scene: &Scene) -> anyhow::Result<()> {
 fn lost_session(scene: &Scene) -> anyhow::Result<()> {
     let options =
         format!("{SHORT_SESSION},errors=continue,rescue_dir={}", scene.dir().join("rescue").display());
-    let stage = Stage::new(scene, Some(&options))?;
+    let stage = Stage::with_strict_second(scene, Some(&options))?;
     let lost = stage.play_in("lost", "deferral", "dropped_work_is_reported", &[&stage.first_mount()?])?;
     ensure_logged(&stage.cluster, lost.trim())
 }
 
 fn kills(scene: &Scene) -> anyhow::Result<()> {
-    let stage = Stage::new(scene, Some(SHORT_SESSION))?;
+    let stage = Stage::with_strict_second(scene, Some(SHORT_SESSION))?;
     let servers = stage.servers(Server::metadata)?;
     for round in 0..scene.size(3, 50) {
         let (round, seed) = (round.to_string(), scene.seed().to_string());

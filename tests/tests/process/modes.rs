@@ -16,14 +16,14 @@ pub(crate) const TESTS: &[Row] =
 pub(crate) enum Mode {
     /// Every mount is strict
     Strict,
-    /// Every mount is full
+    /// Every mount has the default of a new cluster, which is full
     Full,
     /// Full and strict in turn; with an even seed, strict first. A test's only mount is full, and a strict one reads
     /// along
     Mixed,
 }
 
-/// Tests whose name starts with one of these hold in every mode. The others choose their modes or need strict mounts.
+/// Tests whose name starts with one of these hold in every mode. The others run only with the default, or choose their modes.
 const EVERY_MODE: &[&str] = &[
     "appends::",
     "coherence::",
@@ -37,19 +37,21 @@ const EVERY_MODE: &[&str] = &[
     "times::",
 ];
 
-/// What a run without `--cache` repeats in another mode.
+/// What a run without `--cache` repeats in another mode. Ordinary users' mounts and the library are strict.
 const SELECTION: &[(Mode, &str)] = &[
-    (Mode::Full, "coherence::who_reads_in_sequence"),
-    (Mode::Full, "library::a_client_and_a_mount"),
-    (Mode::Full, "library::random_calls"),
-    (Mode::Full, "library::tasks"),
-    (Mode::Full, "local::idioms"),
-    (Mode::Full, "locks::flock_and_fcntl"),
-    (Mode::Full, "programs::gcc"),
-    (Mode::Full, "scenarios::a_mapping_writes_back"),
-    (Mode::Full, "scenarios::a_read_into_a_mapping"),
-    (Mode::Full, "scenarios::linux_"),
-    (Mode::Full, "suites::pjdfstest"),
+    (Mode::Strict, "appends::"),
+    (Mode::Strict, "coherence::a_write_is_seen"),
+    (Mode::Strict, "coherence::who_reads_in_sequence"),
+    (Mode::Strict, "library::a_client_and_a_mount"),
+    (Mode::Strict, "library::random_calls"),
+    (Mode::Strict, "library::tasks"),
+    (Mode::Strict, "local::idioms"),
+    (Mode::Strict, "locks::flock_and_fcntl"),
+    (Mode::Strict, "scenarios::a_mapping_writes_back"),
+    (Mode::Strict, "scenarios::a_read_into_a_mapping"),
+    (Mode::Strict, "scenarios::linux_acls"),
+    (Mode::Strict, "scenarios::linux_holes"),
+    (Mode::Strict, "suites::pjdfstest"),
     (Mode::Mixed, "coherence::mapped_pages"),
     (Mode::Mixed, "coherence::the_next_call"),
     (Mode::Mixed, "scenarios::a_holder_whose_lock"),
@@ -62,9 +64,9 @@ impl Mode {
         match chosen {
             None => {
                 let more = SELECTION.iter().filter(|(_, prefix)| name.starts_with(prefix));
-                std::iter::once(Mode::Strict).chain(more.map(|(mode, _)| *mode)).collect()
+                std::iter::once(Mode::Full).chain(more.map(|(mode, _)| *mode)).collect()
             }
-            Some(mode) if mode == Mode::Strict || holds_in_every_mode(name) => vec![mode],
+            Some(mode) if mode == Mode::Full || holds_in_every_mode(name) => vec![mode],
             Some(_) => Vec::new(),
         }
     }
@@ -72,9 +74,8 @@ impl Mode {
     /// The values of `-o cache` that mounts get in turn.
     pub(crate) fn mount_caches(self, seed: u64) -> Vec<String> {
         let names: &[&str] = match self {
-            // The cluster's default.
-            Mode::Strict => &[],
-            Mode::Full => &["full"],
+            Mode::Full => &[],
+            Mode::Strict => &["strict"],
             Mode::Mixed if seed.is_multiple_of(2) => &["strict", "full"],
             Mode::Mixed => &["full", "strict"],
         };

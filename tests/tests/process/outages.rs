@@ -38,7 +38,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 pub(crate) fn stage(scene: &Scene, options: &str) -> anyhow::Result<Stage> {
     let cluster = scene.cluster_with(&Options { metadata: 1, data: 1, ..Options::default() })?;
     let first = scene.mount_with(&cluster, "a", &format!("cache=full,session_timeout=4,{options}"))?;
-    Ok(Stage { mounts: [first, scene.mount(&cluster, "b")?], cluster })
+    Ok(Stage { mounts: [first, scene.mount_with(&cluster, "b", "cache=strict")?], cluster })
 }
 
 /// The program and the cluster's directory.
@@ -121,9 +121,8 @@ fn zombie(scene: &Scene) -> anyhow::Result<()> {
 }
 
 fn syncs(scene: &Scene) -> anyhow::Result<()> {
-    let stage = stage(scene, "fuseblk")?;
+    let stage = stage(scene, "rw")?;
     stage.play("outages", "syncfs_commits", &[&stage.first_mount()?])?;
-    zabfs(&stage.cluster, &["config", "set", "fuseblk", "on"], LIMIT)?.success()?;
     let (binary, dir) = (zabfs_binary()?, stage.cluster.layout().dir());
     let script = format!(
         r#"export ZABFS_DIR='{}'; bin='{}'; ln -s "$bin" umount.fuse.zabfs; mkdir c

@@ -201,6 +201,14 @@ impl Stage {
         Ok(Stage { cluster, mounts })
     }
 
+    /// A stage whose second mount is strict, so that it shows only what the servers have.
+    pub(crate) fn with_strict_second(scene: &Scene, options: Option<&str>) -> anyhow::Result<Stage> {
+        let cluster = scene.cluster()?;
+        let mounts =
+            [mount(scene, &cluster, "a", options)?, mount(scene, &cluster, "b", Some("cache=strict"))?];
+        Ok(Stage { cluster, mounts })
+    }
+
     /// Runs the function `case` of `tests/scenarios/FILE.py` in a new directory.
     pub(crate) fn play(&self, file: &str, case: &str, arguments: &[&str]) -> anyhow::Result<()> {
         self.play_in(case, file, case, arguments).map(drop)

@@ -101,8 +101,6 @@ impl Scene {
     pub(crate) fn stopped_cluster(&self, options: &Options) -> anyhow::Result<Cluster> {
         let mut options = options.clone();
         options.settings.mount_caches = self.variant.mode.mount_caches(self.seed);
-        options.settings.initial =
-            [("cache", "strict"), ("fuseblk", "off")].map(|(name, value)| (name.into(), value.into())).into();
         options.settings.contains_mounts = self.is_contained();
         Cluster::create(&self.dir.join("cluster"), &options)
     }

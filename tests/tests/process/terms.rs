@@ -18,7 +18,7 @@ pub(crate) const TESTS: &[Row] = &[
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn staged(scene: &Scene) -> anyhow::Result<()> {
-    let stage = Stage::new(scene, Some("cache=full,session_timeout=4"))?;
+    let stage = Stage::with_strict_second(scene, Some("session_timeout=4"))?;
     let arguments = [stage.first_mount()?, stage.servers(Server::data)?];
     stage.play("terms", "nothing_commits_before_a_staged_file", &arguments.each_ref().map(String::as_str))?;
     wait_until("fsck finds every chunk accounted for", LIMIT, || {
@@ -31,7 +31,7 @@ fn staged(scene: &Scene) -> anyhow::Result<()> {
 }
 
 fn cliffs(scene: &Scene) -> anyhow::Result<()> {
-    let stage = Stage::new(scene, Some("cache=full"))?;
+    let stage = Stage::with_strict_second(scene, None)?;
     let servers = stage.servers(Server::metadata)?;
     let (binary, dir) =
         (programs::zabfs_binary()?.display().to_string(), stage.cluster.layout().dir().display().to_string());

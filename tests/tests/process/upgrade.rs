@@ -151,7 +151,8 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
     let settings = Settings { zookeeper_port: Some(2181), ..Settings::default() };
     let old = scene.cluster_with(&Options { binary, settings, ..Options::default() })?;
     let new = Cluster::open(old.layout().dir())?;
-    let mounts = [scene.mount(&old, "strict")?, scene.mount_with(&old, "full", "cache=full")?];
+    let mounts =
+        [scene.mount_with(&old, "strict", "cache=strict")?, scene.mount_with(&old, "full", "cache=full")?];
     let start = |mnt: &PathBuf, number: u64| {
         let load = Load::start(mnt, &scene.scratch(&format!("load-{number}"))?, scene.seed() + number)?;
         load.wait_for_files(3, LIMIT).map(|()| load)

@@ -1,7 +1,7 @@
 //! The cache mode and the network threads with which a test runs.
 //!
-//! `zabfs bootstrap` chooses `cache=full`, and servers with more than two cores have network threads. Half of the fault
-//! tests get each of the two. With `--long`, every fault test also runs with both and with neither.
+//! Servers with more than two cores have network threads, so half of the fault tests get them. With `--long`, every fault
+//! test runs with threads, and also with strict mounts.
 
 use std::fmt;
 
@@ -27,11 +27,12 @@ const CONTAINED: &[&str] = &[
 ];
 const CONTAINED_IF_LONG: &[&str] = &["callers::", "coherence::", "local::", "scenarios::the_kernel_caches"];
 
-const NEITHER: Variant = Variant { mode: Mode::Strict, has_threads: false, is_contained: false };
-const BOTH: Variant = Variant { mode: Mode::Full, has_threads: true, ..NEITHER };
-/// The tests of such a module get these in turn.
-const TURNS: [Variant; 4] =
-    [BOTH, NEITHER, Variant { has_threads: false, ..BOTH }, Variant { has_threads: true, ..NEITHER }];
+/// A new cluster on a machine with two cores.
+const DEFAULT: Variant = Variant { mode: Mode::Full, has_threads: false, is_contained: false };
+const THREADS: Variant = Variant { has_threads: true, ..DEFAULT };
+const STRICT: Variant = Variant { mode: Mode::Strict, ..DEFAULT };
+/// The fault tests of a module get these in turn.
+const TURNS: [Variant; 2] = [THREADS, DEFAULT];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Variant {
@@ -46,7 +47,7 @@ impl Variant {
     pub(crate) fn of(name: &str, size: Size, chosen: Option<Mode>) -> Vec<Variant> {
         let Some(module) = FAULTS.iter().find(|module| name.starts_with(**module)) else {
             let mut variants: Vec<_> =
-                Mode::of(name, chosen).into_iter().map(|mode| Variant { mode, ..NEITHER }).collect();
+                Mode::of(name, chosen).into_iter().map(|mode| Variant { mode, ..DEFAULT }).collect();
             let mut contained = CONTAINED.iter().chain(CONTAINED_IF_LONG.iter().filter(|_| size != Size::Ci));
             if contained.any(|prefix| name.starts_with(prefix)) {
                 variants.extend(variants.last().map(|last| Variant { is_contained: true, ..*last }));
@@ -56,8 +57,8 @@ impl Variant {
         let usual = TURNS[names_in(module).take_while(|earlier| *earlier != name).count() % TURNS.len()];
         match chosen {
             None if size == Size::Ci => vec![usual],
-            None => TURNS.into_iter().filter(|variant| [usual, NEITHER, BOTH].contains(variant)).collect(),
-            Some(mode) => [NEITHER, BOTH].into_iter().filter(|variant| variant.mode == mode).collect(),
+            None => vec![THREADS, STRICT],
+            Some(mode) => [THREADS, STRICT].into_iter().filter(|variant| variant.mode == mode).collect(),
         }
     }
 
@@ -73,7 +74,7 @@ impl Variant {
 /// The suffix of a test's name in reports.
 impl fmt::Display for Variant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.mode != Mode::Strict {
+        if self.mode != Mode::Full {
             write!(f, "/{}", self.mode)?;
         }
         f.write_str(if self.is_contained { "/contained" } else { "" })?;
@@ -88,13 +89,15 @@ fn names_in(module: &str) -> impl Iterator<Item = &'static str> {
 fn shares(_: &Scene) -> anyhow::Result<()> {
     for module in FAULTS {
         let usual: Vec<_> = names_in(module).flat_map(|name| Variant::of(name, Size::Ci, None)).collect();
-        let full = usual.iter().filter(|variant| variant.mode == Mode::Full).count();
+        ensure!(usual.iter().all(|variant| variant.mode == Mode::Full), "{module} runs as {usual:?}");
         let threaded = usual.iter().filter(|variant| variant.has_threads).count();
-        let is_half = |count: usize| count > 0 && usual.len().abs_diff(2 * count) <= 1;
-        ensure!(is_half(full) && is_half(threaded), "{module} runs as {usual:?}");
+        ensure!(threaded > 0 && usual.len().abs_diff(2 * threaded) <= 1, "{module} runs as {usual:?}");
         for name in names_in(module) {
             let long = Variant::of(name, Size::Long, None);
-            ensure!(long.contains(&BOTH) && long.contains(&NEITHER), "with --long, {name} runs as {long:?}");
+            ensure!(
+                long.contains(&THREADS) && long.contains(&STRICT),
+                "with --long, {name} runs as {long:?}"
+            );
         }
     }
     Ok(())

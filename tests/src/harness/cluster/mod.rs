@@ -86,14 +86,7 @@ impl Cluster {
             }
         }
         self.wait_ready(READY_LIMIT)?;
-        let mut settings = self.settings()?;
-        if !settings.initial.is_empty() {
-            std::mem::take(&mut settings.initial)
-                .iter()
-                .try_for_each(|(name, value)| self.configure(name, value))?;
-            self.write_settings(&settings)?;
-        }
-        if settings.zookeeper_port.is_some() {
+        if self.settings()?.zookeeper_port.is_some() {
             let mut export = Command::new(&self.zabfs);
             export.arg("zookeeper").args(self.arguments("export", "admin"));
             programs::run(&mut export, READY_LIMIT)?.success()?;

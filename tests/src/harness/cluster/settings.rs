@@ -45,9 +45,6 @@ pub struct Settings {
     /// Mounts get these values of `-o cache` in turn, unless their own options name one.
     #[serde(default)]
     pub mount_caches: Vec<String>,
-    /// The cluster settings that its first start changes, by name.
-    #[serde(default)]
-    pub initial: Vec<(String, String)>,
     /// Each mount has a pid namespace of its own, as in a container.
     #[serde(default)]
     pub contains_mounts: bool,
