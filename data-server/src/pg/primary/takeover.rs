@@ -300,7 +300,9 @@ fn bring_up(g: &mut Group, cx: &mut Context<'_>, peer: &mut Peer) -> BroughtUp {
         || cold::tail_overtakes(missing.clone().take(g.settings.window_ops));
     let (count, bytes) = missing.fold((0, 0), |(n, bytes), entry| (n + 1, bytes + entry.op.payload_len()));
     let fits = count == 1 || (count <= g.settings.window_ops && bytes <= g.settings.window_bytes);
-    if !prefix || !fits || splits {
+    // Only a fill can wait.
+    let lacks_room = bytes > 0 && peer.role == PeerRole::Learner && peer.waits_for_room();
+    if !prefix || !fits || splits || lacks_room {
         start_fill(g, cx, peer, status);
         return BroughtUp::OnItsWay;
     }

@@ -540,7 +540,8 @@ fn a_member_that_was_full_is_asked_whether_it_still_is() {
 fn a_full_server_gets_another_copy_once_it_has_room() {
     for seed in seeds(20) {
         let (mut world, _, [one, _]) = world(seed);
-        for inode in 60..72 {
+        // A short history would fit into one message.
+        for inode in 60..if seed % 4 < 2 { 72 } else { 60 } {
             world.write_known(inode, inode);
             world.run_until(50, |_| false);
         }
