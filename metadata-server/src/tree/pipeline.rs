@@ -239,6 +239,7 @@ pub(crate) fn read(cx: &mut Context<'_>, client: ClientId, query: impl Query) ->
 /// The stages of a read that is known to be linearizable.
 pub(super) fn read_confirmed(cx: &mut Context<'_>, client: ClientId, query: impl Query) -> Flow {
     let session = query.session(cx, client)?;
+    leases::check_creation(cx, session, query.subjects())?;
     guard::enforce(cx, client, Basis::Committed, |guard| query.guard(guard))?;
     leases::check_read(cx, session, query.subjects())?;
     query.answer(cx, Sender { client, session })

@@ -110,6 +110,10 @@ fn commands(scene: &Scene) -> anyhow::Result<()> {
         fails 'No such attribute' total rbytes $q/log
         fails 'not supported' setfattr -n zabfs.rbytes -v 1 $q
 
+        # After a few creations the mount defers the next, whose inode number only it knows.
+        for n in $(seq 30); do : > $q.beside/$n; done
+        mkdir $q.beside/new; zabfs quota get $q.beside/new; rm -r $q.beside/*
+
         zabfs quota set $q --bytes 1M
         (cd $q/sub && zabfs quota set .. --inodes 0.01k)
         is "$(zabfs quota get /$d | tail -1 | xargs)" "488.3 KiB 1.0 MiB 7 10 /$d"

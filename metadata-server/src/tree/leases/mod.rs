@@ -8,7 +8,8 @@ mod prep;
 pub use leader::LEASES_MAX_DEFAULT;
 pub(crate) use leader::Leases;
 pub(crate) use leader::behind::{
-    Subjects, begin_backup, check_change, check_read, end_write_behind, hiding_lease, recall_deferred_work,
+    Subjects, begin_backup, check_change, check_creation, check_read, end_write_behind, hiding_lease,
+    recall_deferred_work,
 };
 pub(crate) use leader::deadlines::{recall_warnings, report_writing, watch_recalls};
 pub(crate) use leader::deferred::CommitBatch;

@@ -71,7 +71,9 @@ impl Host for Site {
 }
 
 impl Site {
+    /// A number that the leader knows, because the mount has committed what it deferred.
     fn inode(&self, path: impl AsRef<Path>) -> Result<InodeId> {
+        fs::read(self.mount.join(".zabfs/sync"))?;
         Ok(InodeId(self.mount.join(path).symlink_metadata()?.ino()))
     }
 

@@ -158,14 +158,15 @@ pub(crate) fn check_read(
 }
 
 /// *Busy*, with a recall, if another session may have deferred the creation of an inode that is not there. Its number can
-/// be known all the same, as part of a file handle.
-pub(super) fn check_creation(
+/// be known all the same, from a file handle or from `stat` on that session's mount.
+pub(crate) fn check_creation(
     cx: &mut Context<'_>,
     asking: SessionId,
-    inode: InodeId,
+    subjects: Subjects<'_>,
 ) -> Result<(), MetaError> {
+    let Some(inode) = subjects.inode.filter(|_| cx.replica.machine.has_write_behind()) else { return Ok(()) };
     let state = cx.replica.machine.committed();
-    if !cx.replica.machine.has_write_behind() || !matches!(state.get(&key::inode(inode)), Ok(None)) {
+    if !matches!(state.get(&key::inode(inode)), Ok(None)) {
         return Ok(());
     }
     let found = creator(&state, inode);

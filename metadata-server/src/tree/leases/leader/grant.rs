@@ -145,7 +145,7 @@ pub(crate) fn begin_fetch(
 fn answer_fetch(cx: &mut Context<'_>, client: ClientId, fetching: Fetching) -> Flow {
     let (session, ticket) = (cx.replica.session(client)?, fetching.ticket);
     if let Fetch::Attributes(inode) = fetching.fetch {
-        check_creation(cx, session, inode)?;
+        check_creation(cx, session, Subjects::inode(inode))?;
     }
     let prepared = match guard::enforce(cx, client, Basis::Committed, |guard| guard.fetch(&fetching.fetch)) {
         Ok(_) if fetching.is_settled => Ok(true),
