@@ -203,7 +203,7 @@ def store_beside_chmod(view, b):
     for process in others:
         process.start()
     try:
-        in_parallel((store_in_new_pages, view, b / view.name, touches))
+        in_parallel((store_in_new_pages, view, b / view.name, touches, sized(4, 60)))
     finally:
         done.set()
     for process in others:
@@ -219,8 +219,8 @@ def touch(path, done, touches):
         touches.value += 1
 
 
-def store_in_new_pages(path, elsewhere, touches):
-    for _ in range(sized(4, 60)):
+def store_in_new_pages(path, elsewhere, touches, rounds):
+    for _ in range(rounds):
         start = elsewhere.stat().st_size
         os.truncate(elsewhere, start + mmap.PAGESIZE)
         with open(path, "r+b") as file, mmap.mmap(file.fileno(), mmap.PAGESIZE, offset=start) as page:

@@ -4,10 +4,20 @@ import fcntl
 import mmap
 import multiprocessing
 import os
+import time
 from contextlib import contextmanager
 
 from scenario import expect, in_parallel, main, named_lock, outcome, sized
-from unseen import NO_HANDLES, container, resize, send_while_resized, store_beside_chmod
+from unseen import (
+    NO_HANDLES,
+    container,
+    resize,
+    send_while_resized,
+    spin,
+    store_beside_chmod,
+    store_in_new_pages,
+    touch,
+)
 
 NOBODY = 65534
 
@@ -24,6 +34,33 @@ def a_store_outlasts_a_starved_chmod(a, b, command):
     with views(a, b, command) as both:
         for name, view in both:
             store_beside_chmod(view / name, b)
+
+
+def flicker(done):
+    """Preempts the starved processes at random points."""
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    while not done.is_set():
+        time.sleep(0.00002)
+
+
+def stores_outlast_preempted_chmods(a, b):
+    """About one chmod in a thousand is preempted as it wakes, while its state is still S."""
+    done, touches = multiprocessing.Event(), {str(number): multiprocessing.RawValue("q") for number in range(30)}
+    with open(named_lock(b, b.name), "r+") as lock:
+        view = a.parent / f".zabfs/fenced/{b.name}/{lock.read().strip()}/{b.name}"
+        for name in touches:
+            (b / name).write_bytes(bytes(mmap.PAGESIZE))
+        loads = [(spin, done), (flicker, done), (flicker, done)]
+        loads += [(touch, view / name, done, count) for name, count in touches.items()]
+        others = [multiprocessing.Process(target=load[0], args=load[1:], daemon=True) for load in loads]
+        for process in others:
+            process.start()
+        try:
+            in_parallel(*((store_in_new_pages, view / name, b / name, count, 150) for name, count in touches.items()))
+        finally:
+            done.set()
+        for process in others:
+            process.join()
 
 
 def a_mapping_writes_only_its_stores_and_follows_locks(a, b, command):

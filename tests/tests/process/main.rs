@@ -137,6 +137,7 @@ fn planned(plan: &Plan) -> Vec<Test> {
         .chain(alerts::LONG_TESTS)
         .chain(gateways::LONG_TESTS)
         .chain(cold::LONG_TESTS)
+        .chain(outages::LONG_TESTS)
         .chain(released::LONG_TESTS)
         .chain(kubernetes::LONG_TESTS)
         .chain(kernels::LONG_TESTS)

@@ -8,7 +8,6 @@ use cluster_tests::harness::{Options, Server, Target};
 use cluster_tests::programs::zabfs_binary;
 
 use crate::Row;
-use crate::maintenance::zabfs;
 use crate::quotas::in_both_modes;
 use crate::scenarios::Stage;
 use crate::scene::Scene;
@@ -31,6 +30,10 @@ pub(crate) const TESTS: &[Row] = &[
     ("outages::a_restored_tree_is_what_its_removal_found", (90, 90), restore),
     ("outages::a_record_outlives_a_failing_worker", (90, 90), workers),
 ];
+
+pub(crate) const LONG_TESTS: &[Row] = &[("outages::preempted_chmods_drop_no_store", (400, 400), |scene| {
+    stage(scene, "rw")?.play("views", "stores_outlast_preempted_chmods", &[])
+})];
 
 const LIMIT: Duration = Duration::from_secs(120);
 
