@@ -2,25 +2,31 @@
 //! released binary, which `scripts/compat` builds.
 
 use std::fs;
-use std::path::PathBuf;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use cluster_tests::harness::{Cluster, Options, Server, Settings, wait_until};
+use cluster_tests::programs::{self, Running};
 use protocol::version::{NEWEST, OLDEST};
 use serde_json::Value;
 
 use crate::Row;
+use crate::hosts::Site;
 use crate::load::Load;
 use crate::maintenance::{verify_files, write_files, zabfs};
 use crate::scene::Scene;
+use crate::zookeeper::{finish, pytest_in};
 
 pub(crate) const TESTS: &[Row] = &[("upgrade::a_rolling_upgrade_fails_no_call", (400, 600), rolling_upgrade)];
 
 /// The tests that need a released binary, if the environment names one.
 pub(crate) fn release_tests() -> &'static [Row] {
-    const TESTS: &[Row] =
-        &[("upgrade::a_cluster_of_the_release_is_upgraded_under_load", (400, 600), from_release)];
+    const TESTS: &[Row] = &[
+        ("upgrade::a_cluster_of_the_release_is_upgraded_under_load", (400, 600), from_release),
+        ("upgrade::a_client_of_the_release_joins", (120, 120), released_client),
+    ];
     if released_binary().is_some() { TESTS } else { &[] }
 }
 
@@ -145,11 +151,59 @@ fn wait_for_new_processes(cluster: &Cluster, count: usize, of: usize) -> anyhow:
     })?)
 }
 
+/// The release's S3 gateway with a client, and a ZooKeeper client: `tests/gateways/test_upgrade.py`.
+struct OtherClients<'a> {
+    scene: &'a Scene,
+    pytest: Running,
+}
+
+impl<'a> OtherClients<'a> {
+    fn start(scene: &'a Scene, cluster: &Cluster, binary: &Path) -> anyhow::Result<Self> {
+        let mut pytest = pytest_in("gateways", scene, cluster)?;
+        pytest.current_dir(programs::workspace().join("tests/gateways")).env("ZABFS_BIN", binary);
+        Ok(Self { scene, pytest: programs::spawn(pytest.arg("test_upgrade.py"))? })
+    }
+
+    /// Also returns if they have ended. [`finish`](Self::finish) then tells why.
+    fn wait_for_progress(&mut self) -> anyhow::Result<()> {
+        let progress = self.scene.dir().join("progress");
+        Ok(wait_until("the S3 and ZooKeeper clients to make progress", LIMIT, || {
+            match self.pytest.is_running().unwrap_or(false) {
+                true => fs::remove_file(&progress),
+                false => Ok(()),
+            }
+        })?)
+    }
+
+    fn finish(self) -> anyhow::Result<()> {
+        fs::write(self.scene.dir().join("stop"), "")?;
+        finish(self.pytest)
+    }
+}
+
+/// The release's `zabfs` joins a cluster of this build, and mounts it.
+fn released_client(scene: &Scene) -> anyhow::Result<()> {
+    let binary = released_binary().context("ZABFS_RELEASED_BIN is not set")?;
+    let site = Site::new(scene, &["node1", "client"])?;
+    let (node, client) = (site.boot("node1")?, site.boot("client")?);
+    fs::remove_file(client.dir.join("bin/zabfs"))?;
+    symlink(binary, client.dir.join("bin/zabfs"))?;
+    let join = || {
+        let token = crate::joining::bootstrap(&node)?;
+        client.run(&format!("zabfs join {token} --role client; zabfs mount /mnt; echo old >/mnt/file"))?;
+        let found = node.run("zabfs fs cat /file")?;
+        ensure!(found == "old", "the file has {found:?}");
+        Ok(())
+    };
+    site.explain(join())
+}
+
 /// The release makes the cluster and serves two loads, one in each cache mode, while every process is replaced.
 fn from_release(scene: &Scene) -> anyhow::Result<()> {
-    let binary = Some(released_binary().context("ZABFS_RELEASED_BIN is not set")?);
+    let binary = released_binary().context("ZABFS_RELEASED_BIN is not set")?;
     let settings = Settings { zookeeper_port: Some(2181), ..Settings::default() };
-    let old = scene.cluster_with(&Options { binary, settings, ..Options::default() })?;
+    let old =
+        scene.cluster_with(&Options { binary: Some(binary.clone()), settings, ..Options::default() })?;
     let new = Cluster::open(old.layout().dir())?;
     let mounts =
         [scene.mount_with(&old, "strict", "cache=strict")?, scene.mount_with(&old, "full", "cache=full")?];
@@ -164,8 +218,11 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
     // Not earlier: a load keeps copies of the files that are open when it starts.
     let lock = fs::File::create(mounts[0].join(".zabfs/locks/kept"))?;
     wait_for_new_processes(&new, 0, 8)?;
-    let replace = |cluster: &Cluster, server| {
+    let mut others = OtherClients::start(scene, &old, &binary)?;
+    others.wait_for_progress()?;
+    let mut replace = |cluster: &Cluster, server| {
         restart(cluster, server, &loads[0])?;
+        others.wait_for_progress()?;
         loads[1].wait_for_progress(LIMIT).map_err(|error| cluster.with_logs(error))
     };
 
@@ -189,6 +246,8 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
         run(&new, "upgrade finish").map_err(|error| format!("{error:#}"))
     })?;
 
+    others.wait_for_progress()?;
+    others.finish()?;
     crate::cold::convert(&new)?;
     verify_files(&mounts[0], FILES).context("coded, on an old mount")?;
     // The old mounts have kept their sessions, and old commands still work.

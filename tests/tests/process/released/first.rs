@@ -1,6 +1,6 @@
 //! The state that release 7de7b38 stored.
 
-use super::{BACKUP, FIRST, settings, use_further, verify_in_flight, verify_locks};
+use super::{BACKUP, FIRST, interrupt_the_raise, settings, use_further, verify_in_flight, verify_locks};
 use crate::Row;
 use crate::scene::Scene;
 
@@ -12,6 +12,7 @@ pub(crate) const TESTS: &[Row] = &[
 
 fn stopped(scene: &Scene) -> anyhow::Result<()> {
     let cluster = FIRST.unpack(scene, "stopped", &settings())?;
+    interrupt_the_raise(&cluster)?;
     cluster.start_all()?;
     let mnt = scene.mount(&cluster, "mnt")?;
     FIRST.verify(scene, &cluster, &mnt)?;

@@ -123,6 +123,17 @@ impl Release {
     }
 }
 
+/// Kills all servers as soon as they have a leader, whose first transaction raises the state's version. The later rounds
+/// interrupt the conversions that follow.
+fn interrupt_the_raise(cluster: &Cluster) -> anyhow::Result<()> {
+    for _ in 0..3 {
+        cluster.servers()?.into_iter().try_for_each(|server| cluster.start(server))?;
+        cluster.leader(LIMIT)?;
+        cluster.kill_all_servers()?;
+    }
+    Ok(())
+}
+
 /// Old files take new writes, and both are there after a crash.
 fn use_further(scene: &Scene, cluster: &Cluster, mnt: &Path) -> anyhow::Result<()> {
     cluster.mount(&MountCall::at(mnt))?;

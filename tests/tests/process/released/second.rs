@@ -8,7 +8,9 @@ use anyhow::{Context, ensure};
 use cluster_tests::harness::{Cluster, MountCall, Settings, wait_until};
 use cluster_tests::programs::{self, zabfs_binary};
 
-use super::{BACKUP, LIMIT, Release, SECOND, use_further, verify_in_flight, verify_locks};
+use super::{
+    BACKUP, LIMIT, Release, SECOND, interrupt_the_raise, use_further, verify_in_flight, verify_locks,
+};
 use crate::Row;
 use crate::hosts::{Host, Site};
 use crate::maintenance::zabfs;
@@ -42,6 +44,7 @@ fn exercise(
 
 pub(super) fn stopped(scene: &Scene, release: Release) -> anyhow::Result<()> {
     let cluster = release.unpack(scene, "stopped", &settings())?;
+    interrupt_the_raise(&cluster)?;
     cluster.start_all()?;
     let mnt = scene.mount(&cluster, "mnt")?;
     release.verify(scene, &cluster, &mnt)?;
