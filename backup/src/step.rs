@@ -52,7 +52,7 @@ impl Label {
     }
 
     /// Whether both snapshots are of one directory in one cluster.
-    pub fn has_origin_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_origin_of(&self, other: &Self) -> bool {
         (self.cluster, self.directory) == (other.cluster, other.directory)
     }
 }

@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 
 impl CrushMap {
     /// The bucket that stands for `bucket` in the copy of the hierarchy for a class; it exists once a rule does.
-    pub fn shadow(&self, bucket: i32, class: &str) -> Option<i32> {
+    pub(crate) fn shadow(&self, bucket: i32, class: &str) -> Option<i32> {
         let class = self.classes.iter().position(|other| other == class)? as u32;
         let id = *self.shadow_ids.get(&bucket)?.get(&class)?;
         self.buckets.contains_key(&id).then_some(id)
     }
 
     /// Reserves the id of a bucket's copy for a class, as `id -N class C` in the text format does.
-    pub fn reserve_shadow_id(&mut self, bucket: i32, class: &str, id: i32) -> Result<(), MapError> {
+    pub(crate) fn reserve_shadow_id(&mut self, bucket: i32, class: &str, id: i32) -> Result<(), MapError> {
         if id >= 0 || self.is_taken(id) {
             return Err(MapError::BadBucketId(id));
         }
@@ -29,7 +29,7 @@ impl CrushMap {
 
     /// Makes the copies that do not exist yet. Adding the first rule does it too; a rule that takes from a copy
     /// needs the copy's id ([`CrushMap::shadow`]) before that.
-    pub fn make_shadows(&mut self) -> Result<(), MapError> {
+    pub(crate) fn make_shadows(&mut self) -> Result<(), MapError> {
         if !self.rules.is_empty() || self.classes.is_empty() {
             return Ok(());
         }

@@ -12,8 +12,8 @@ use crate::{DEVICE_ID_MAX, WEIGHT_ONE};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Points on the ring, and slots of jump hashing, per 1.0 of weight.
-pub const RING_POINTS: u32 = 100;
-pub const JUMP_SLOTS: u32 = 10;
+pub(crate) const RING_POINTS: u32 = 100;
+pub(crate) const JUMP_SLOTS: u32 = 10;
 
 /// Devices with 16.16 weights.
 pub type Devices = BTreeMap<i32, u32>;

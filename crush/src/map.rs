@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const DEVICE_ID_MAX: i32 = 0x7fff_fffd;
 
 /// Bound on the height of the hierarchy, counted in buckets from root to device.
-pub const LEVELS_MAX: u32 = 64;
+pub(crate) const LEVELS_MAX: u32 = 64;
 
 /// A hierarchy of buckets over devices, the rules to pick devices from it, and the settings that matter to it.
 ///
@@ -199,7 +199,7 @@ impl CrushMap {
 
     /// Adds replacement weights or ids for a bucket, used by mappings that ask for `index`: a pool's number, or
     /// -1 for pools without their own.
-    pub fn add_choose_arg(&mut self, index: i64, bucket: i32, arg: ChooseArg) -> Result<(), MapError> {
+    pub(crate) fn add_choose_arg(&mut self, index: i64, bucket: i32, arg: ChooseArg) -> Result<(), MapError> {
         self.check_choose_arg(bucket, &arg)?;
         self.index.add_choose_arg(index, bucket, &arg);
         self.choose_args.entry(index).or_default().insert(bucket, arg);
@@ -212,7 +212,7 @@ impl CrushMap {
     }
 
     /// Changes the settings; a bucket built before keeps the straw lengths it was built with.
-    pub fn set_tunables(&mut self, tunables: Tunables) -> Result<(), MapError> {
+    pub(crate) fn set_tunables(&mut self, tunables: Tunables) -> Result<(), MapError> {
         check_tunables(&tunables)?;
         self.tunables = tunables;
         Ok(())

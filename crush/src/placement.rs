@@ -28,7 +28,7 @@ pub fn object_hash_in_namespace(namespace: &[u8], name: &[u8]) -> u32 {
 ///
 /// `bmask` is one less than the smallest power of two not below `b`. While `b` is not itself a power of two,
 /// the values beyond it fold back onto the lower half.
-pub fn stable_mod(x: u32, b: u32, bmask: u32) -> u32 {
+pub(crate) fn stable_mod(x: u32, b: u32, bmask: u32) -> u32 {
     if x & bmask < b { x & bmask } else { x & (bmask >> 1) }
 }
 

@@ -25,7 +25,7 @@ pub struct Tunables {
 
 impl Tunables {
     /// The oldest profile, and what a text map without `tunable` lines means.
-    pub const ARGONAUT: Tunables = Tunables {
+    pub(crate) const ARGONAUT: Tunables = Tunables {
         choose_local_tries: 2,
         choose_local_fallback_tries: 5,
         choose_total_tries: 19,
@@ -37,7 +37,7 @@ impl Tunables {
     };
 
     /// No local retries, more total retries.
-    pub const BOBTAIL: Tunables = Tunables {
+    pub(crate) const BOBTAIL: Tunables = Tunables {
         choose_local_tries: 0,
         choose_local_fallback_tries: 0,
         choose_total_tries: 50,
@@ -46,10 +46,10 @@ impl Tunables {
     };
 
     /// The leaf search varies with the attempt.
-    pub const FIREFLY: Tunables = Tunables { chooseleaf_vary_r: 1, ..Tunables::BOBTAIL };
+    pub(crate) const FIREFLY: Tunables = Tunables { chooseleaf_vary_r: 1, ..Tunables::BOBTAIL };
 
     /// Allows straw2 buckets and corrects legacy straw lengths.
-    pub const HAMMER: Tunables =
+    pub(crate) const HAMMER: Tunables =
         Tunables { straw_calc_version: 1, allowed_bucket_algs: 54, ..Tunables::FIREFLY };
 
     /// The current profile: the leaf search is stable. New maps use it.

@@ -45,7 +45,7 @@ impl DataServerConfig {
     /// Default of [`Self::store_memory_bytes`].
     pub const STORE_MEMORY_BYTES_DEFAULT: usize = StoreConfig::MEMORY_BYTES_DEFAULT;
     /// Least [`Self::store_memory_bytes`]: below it a few large writes would wait for a checkpoint each.
-    pub const STORE_MEMORY_BYTES_MIN: usize = 64 << 20;
+    pub(crate) const STORE_MEMORY_BYTES_MIN: usize = 64 << 20;
     /// Default of [`Self::boot_id`].
     pub const BOOT_ID_DEFAULT: &'static str = "/proc/sys/kernel/random/boot_id";
 

@@ -68,7 +68,7 @@ impl Interrupt {
     }
 
     /// Whether a signal came, or the request was abandoned.
-    pub fn is_signalled(&self) -> bool {
+    pub(crate) fn is_signalled(&self) -> bool {
         self.0.signalled.get()
     }
 

@@ -13,10 +13,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Session timeout that mounts ask for by default.
-pub const SESSION_TIMEOUT_DEFAULT: Duration =
+pub(crate) const SESSION_TIMEOUT_DEFAULT: Duration =
     Duration::from_millis(protocol::meta::SESSION_TIMEOUT_MS_DEFAULT as u64);
 /// A mount is given up if no metadata server leads within this time.
-pub const START_PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const START_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Options that a remount cannot change.
 const FIXED_AT_MOUNT: [&str; 27] = [

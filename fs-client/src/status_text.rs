@@ -163,7 +163,7 @@ pub fn share(thousandths: u32) -> String {
 }
 
 /// How evenly groups are spread, on one line.
-pub fn balance_text(balance: &BalanceStatus) -> String {
+pub(crate) fn balance_text(balance: &BalanceStatus) -> String {
     let BalanceStatus { shares, overrides, auto } = balance;
     format!(
         "balance: fullest {}, emptiest {} of the share by weight, deviation {}, {overrides} overrides, automatic {}",
@@ -175,7 +175,7 @@ pub fn balance_text(balance: &BalanceStatus) -> String {
 }
 
 /// What one data server has to copy, on one line.
-pub fn copying_text(copying: &RecoveryStatus) -> String {
+pub(crate) fn copying_text(copying: &RecoveryStatus) -> String {
     let RecoveryStatus { server, groups, objects, bytes: size, .. } = copying;
     let end = match copying.seconds_left {
         Some(seconds) => format!(

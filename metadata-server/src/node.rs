@@ -223,7 +223,7 @@ impl Node {
     }
 
     /// When [`tick`](Self::tick) is due; `None` while there is nothing to wait for.
-    pub fn next_tick(&mut self) -> Option<Instant> {
+    pub(crate) fn next_tick(&mut self) -> Option<Instant> {
         self.timer = self.core.next_deadline();
         self.timer.map(|ms| self.started + Duration::from_millis(ms))
     }

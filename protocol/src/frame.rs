@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 
 /// The longest header: 1 MiB for what a message may carry inline, and its fields.
-pub const HEADER_BYTES_MAX: usize = (1 << 20) + (64 << 10);
+pub(crate) const HEADER_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
 /// Bytes of the two length fields.
 pub const PREFIX_BYTES: usize = 8;

@@ -184,7 +184,7 @@ pub struct Interruption {
 }
 
 /// Of more than these the two oldest become one, which may call an operation lost that is not.
-pub const INTERRUPTIONS_MAX: usize = 8;
+pub(crate) const INTERRUPTIONS_MAX: usize = 8;
 
 /// Rows end before this field if they were written when there was none.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {

@@ -18,7 +18,7 @@ pub const FILES_MAX: usize = 32;
 /// Most kinds of operation of an [`Activity`] and of an [`Overview`].
 pub const OPERATIONS_MAX: usize = 64;
 /// Longest name of an operation, in bytes.
-pub const OPERATION_NAME_MAX: usize = 32;
+pub(crate) const OPERATION_NAME_MAX: usize = 32;
 
 /// The name of reads in an [`Activity`].
 pub const READ: &str = "READ";

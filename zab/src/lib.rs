@@ -106,7 +106,7 @@ pub use crate::core::Counters;
 pub use archive::ArchiveRead;
 pub use config::{Config, ConfigError, Tick};
 pub use health::Health;
-pub use membership::{ChangeError, MEMBERS_MAX, Membership, MembershipChange, VOTERS_MAX};
+pub use membership::{ChangeError, Membership, MembershipChange};
 pub use message::{Body, Message, Progress, Standing, Vote};
 pub use output::{Output, Role};
 pub use peer::{Peer, ProposeError, ReadError, StartError};

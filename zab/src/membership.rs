@@ -13,9 +13,9 @@ use crate::quorum::majority;
 use crate::{DataUuid, PeerId};
 
 /// Voters at most: every one of them is a message and a sync more per write.
-pub const VOTERS_MAX: usize = 7;
+pub(crate) const VOTERS_MAX: usize = 7;
 /// Voters and observers at most.
-pub const MEMBERS_MAX: usize = 64;
+pub(crate) const MEMBERS_MAX: usize = 64;
 /// Directories remembered as removed at most; the oldest are forgotten first.
 const REMOVED_MAX: usize = 64;
 

@@ -192,7 +192,7 @@ impl Peer {
     }
 
     /// The last position of the log on disk.
-    pub fn durable_zxid(&self) -> Zxid {
+    pub(crate) fn durable_zxid(&self) -> Zxid {
         self.core.durable
     }
 

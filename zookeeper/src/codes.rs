@@ -20,14 +20,14 @@ pub mod opcode {
     pub const RECONFIG: i32 = 16;
     pub const CHECK_WATCHES: i32 = 17;
     pub const REMOVE_WATCHES: i32 = 18;
-    pub const CREATE_CONTAINER: i32 = 19;
+    pub(crate) const CREATE_CONTAINER: i32 = 19;
     pub const CREATE_TTL: i32 = 21;
     pub const MULTI_READ: i32 = 22;
     pub const AUTH: i32 = 100;
     pub const SET_WATCHES: i32 = 101;
     pub const SASL: i32 = 102;
     pub const GET_EPHEMERALS: i32 = 103;
-    pub const GET_ALL_CHILDREN_NUMBER: i32 = 104;
+    pub(crate) const GET_ALL_CHILDREN_NUMBER: i32 = 104;
     pub const SET_WATCHES2: i32 = 105;
     pub const ADD_WATCH: i32 = 106;
     pub const WHO_AM_I: i32 = 107;
@@ -51,20 +51,20 @@ pub mod error {
     pub const OK: i32 = 0;
     pub const SYSTEM: i32 = -1;
     /// An item of a multi that follows the one that failed.
-    pub const NOT_TRIED: i32 = -2;
+    pub(crate) const NOT_TRIED: i32 = -2;
     pub const MARSHALLING: i32 = -5;
     pub const UNIMPLEMENTED: i32 = -6;
     pub const BAD_ARGUMENTS: i32 = -8;
     pub const NO_NODE: i32 = -101;
     pub const NO_AUTH: i32 = -102;
     pub const BAD_VERSION: i32 = -103;
-    pub const NO_CHILDREN_FOR_EPHEMERALS: i32 = -108;
+    pub(crate) const NO_CHILDREN_FOR_EPHEMERALS: i32 = -108;
     pub const NODE_EXISTS: i32 = -110;
-    pub const NOT_EMPTY: i32 = -111;
+    pub(crate) const NOT_EMPTY: i32 = -111;
     pub const SESSION_EXPIRED: i32 = -112;
-    pub const INVALID_ACL: i32 = -114;
+    pub(crate) const INVALID_ACL: i32 = -114;
     pub const AUTH_FAILED: i32 = -115;
-    pub const NO_WATCHER: i32 = -121;
+    pub(crate) const NO_WATCHER: i32 = -121;
     pub const RECONFIG_DISABLED: i32 = -123;
 
     pub(crate) fn of(error: Error) -> i32 {

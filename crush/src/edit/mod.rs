@@ -22,7 +22,7 @@ use crate::tunables::Tunables;
 use std::collections::BTreeMap;
 
 /// Largest weight of a device, 100.0: the text format refuses more.
-pub const DEVICE_WEIGHT_MAX: u32 = 100 * crate::WEIGHT_ONE;
+pub(crate) const DEVICE_WEIGHT_MAX: u32 = 100 * crate::WEIGHT_ONE;
 
 /// A map taken apart for changes.
 #[derive(Clone, Debug)]

@@ -16,7 +16,7 @@ use crate::pg::GroupView;
 impl Driver {
     /// A new map: replicas of every group that this server is in, or holds, see it. An older one than that at
     /// hand is ignored: what was learned is never unlearned.
-    pub fn adopt_map(self: &Rc<Self>, map: ClusterMap) {
+    pub(crate) fn adopt_map(self: &Rc<Self>, map: ClusterMap) {
         if map.epoch < self.map_epoch() {
             return;
         }

@@ -249,7 +249,7 @@ impl Driver {
     }
 
     /// The session with the metadata cluster is alive until then.
-    pub fn extend_lease(&self, until: Tick) {
+    pub(crate) fn extend_lease(&self, until: Tick) {
         self.lease_until.set(self.lease_until.get().max(until));
     }
 
@@ -265,7 +265,7 @@ impl Driver {
     }
 
     /// The session is gone.
-    pub fn end_lease(&self) {
+    pub(crate) fn end_lease(&self) {
         self.lease_until.set(Tick(0));
     }
 
@@ -510,7 +510,7 @@ impl Driver {
     }
 
     /// Tells replicas how far the store has come, as long as it lives.
-    pub async fn follow_store(self: Rc<Self>) {
+    pub(crate) async fn follow_store(self: Rc<Self>) {
         let mut progress = self.store.progress();
         loop {
             let Progress { written, durable, failed } = progress.borrow_and_update().clone();

@@ -150,11 +150,6 @@ impl Peers {
         rpc.call(request, Bytes::new()).await.map_err(|error| error.to_string())
     }
 
-    /// Keeps a link to every other server that is up and shares a group with `me`.
-    pub fn adopt(&self, map: &ClusterMap, me: DataServerId, driver: &Rc<Driver>) {
-        self.adopt_groups(map, map.pgs.values().filter(|config| config.member(me).is_some()), driver);
-    }
-
     /// The same for a caller that knows the groups of this server.
     pub(super) fn adopt_groups<'a>(
         &self,

@@ -452,7 +452,7 @@ async fn leave(driver: &Rc<Driver>, rpc: &Rpc) -> Ended {
 
 /// Tells the metadata leader why this server stays away, for `zabfs status`. All servers are told at once, as some may
 /// not answer.
-pub async fn excuse(endpoint: &Endpoint, config: &DataServerConfig, why: String) {
+pub(crate) async fn excuse(endpoint: &Endpoint, config: &DataServerConfig, why: String) {
     let mut telling = JoinSet::new();
     for address in endpoint.candidates(&config.metadata) {
         let (endpoint, why) = (endpoint.clone(), Some(why.clone()));

@@ -66,6 +66,7 @@ use protocol::{DataServerId, PgId};
 
 pub(crate) use copy::PROBE_KEY;
 pub use copy::stored_groups;
+
 pub use fences::Fences;
 pub use holdings::holdings;
 pub(crate) use survey::OBJECTS_MAX as SURVEYED_MAX;
@@ -216,7 +217,7 @@ impl Replica {
     }
 
     /// What could be salvaged here, unless this server is an in-sync member. A copy from before a split cannot lead.
-    pub fn holding_outside(&self) -> Option<Holding> {
+    pub(crate) fn holding_outside(&self) -> Option<Holding> {
         let (config, Holding { at, is_complete }) = (self.group.config(), self.holding());
         let is_inside = config.in_sync.iter().any(|member| self.group.me.is(member));
         (!is_inside)
@@ -224,7 +225,8 @@ impl Replica {
     }
 
     /// Members that count for acknowledgements in the configuration that this replica knows.
-    pub fn certain_members(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn certain_members(&self) -> usize {
         self.group.config().certain().count()
     }
 
@@ -266,14 +268,14 @@ impl Replica {
     }
 
     /// Whether it holds the objects that are its own under this number of groups: no split is under way or done since.
-    pub fn holds_under(&self, pg_num: u32) -> bool {
+    pub(crate) fn holds_under(&self, pg_num: u32) -> bool {
         self.group.copy.pg_num == pg_num
             && self.group.config().pg_num == pg_num
             && !self.group.copy.is_moving()
     }
 
     /// Whether this server is primary and serves.
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         matches!(&self.role, Role::Primary(primary) if primary.is_active())
     }
 
@@ -307,7 +309,7 @@ impl Replica {
     }
 
     /// The group's pool was removed: whoever waits is told, and what lies here goes.
-    pub fn handle_pool_removed(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn handle_pool_removed(&mut self, cx: &mut Context<'_>) {
         if self.is_paused() {
             self.pause.is_pool_removed = true;
             return;
@@ -358,12 +360,12 @@ impl Replica {
     }
 
     /// Whether messages are taken at once, and do not wait for the store.
-    pub fn takes_messages(&self) -> bool {
+    pub(crate) fn takes_messages(&self) -> bool {
         !self.group.stalled && self.inbox.is_empty() && !self.group.copy.is_moving()
     }
 
     /// Bytes that wait for the store.
-    pub fn waiting_bytes(&self) -> usize {
+    pub(crate) fn waiting_bytes(&self) -> usize {
         self.inbox.iter().map(|(_, _, payload)| payload.len()).sum()
     }
 
@@ -472,7 +474,7 @@ impl Replica {
 
     /// How many complete copies there are, if there is something to fill and no credit for it: the fewer, the
     /// more urgent.
-    pub fn fill_urgency(&self) -> Option<usize> {
+    pub(crate) fn fill_urgency(&self) -> Option<usize> {
         self.whole_copies().filter(|_| matches!(&self.role, Role::Primary(primary) if primary.lacks_credit()))
     }
 
@@ -510,7 +512,7 @@ impl Replica {
     /// Since when a scrub is due, in seconds since 1970, and whether a deep one; a scrub that is under way is due since
     /// ever. Not while a member is away, as nothing could be compared and the turn of other groups would not come. Intervals are in
     /// seconds, 0 for never.
-    pub fn scrub_due(&self, unix_s: u64, light_s: u64, deep_s: u64) -> Option<(u64, bool)> {
+    pub(crate) fn scrub_due(&self, unix_s: u64, light_s: u64, deep_s: u64) -> Option<(u64, bool)> {
         let Role::Primary(primary) = &self.role else { return None };
         let record = &self.group.copy.scrub;
         if !primary.is_active() || !primary.may_compare() {
@@ -529,11 +531,6 @@ impl Replica {
     /// Whether a scrub is under way that this server leads.
     pub fn is_scrubbing(&self) -> bool {
         matches!(&self.role, Role::Primary(primary) if primary.is_scrubbing(&self.group))
-    }
-
-    /// Whether this server, being primary, could go on with a scrub.
-    pub fn lacks_scrub_credit(&self) -> bool {
-        matches!(&self.role, Role::Primary(primary) if primary.lacks_scrub_credit(&self.group))
     }
 
     /// Whether this server, not being primary, has blocks to read for a scrub.

@@ -210,7 +210,7 @@ impl Store {
     }
 
     /// To be called now and then: the store [fails](Self::progress) if its files are gone, or nothing can be read.
-    pub fn look_at_disk(&self) {
+    pub(crate) fn look_at_disk(&self) {
         self.core.look_at_disk();
     }
 
@@ -220,7 +220,7 @@ impl Store {
     }
 
     /// The last transaction of a checkpoint that has not come to its end.
-    pub fn checkpoint_under_way(&self) -> Option<u64> {
+    pub(crate) fn checkpoint_under_way(&self) -> Option<u64> {
         self.pending().checkpoint
     }
 
@@ -307,7 +307,7 @@ impl Store {
     }
 
     /// Meta records whose keys start with `prefix`, in byte order, after the given key; at most `limit` (and 65,536).
-    pub fn list_meta(
+    pub(crate) fn list_meta(
         &self,
         prefix: &[u8],
         after: Option<&[u8]>,
@@ -373,7 +373,7 @@ impl Store {
     }
 
     /// Bytes that are free in its files for ordinary transactions, and bytes by which its file system lets these grow.
-    pub fn room_on_disk(&self) -> (u64, u64) {
+    pub(crate) fn room_on_disk(&self) -> (u64, u64) {
         self.core.room_on_disk()
     }
 

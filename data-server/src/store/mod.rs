@@ -57,8 +57,9 @@ pub use disk::{Disk, DiskFile, OsDisk};
 pub use handle::{Store, Threads};
 pub use sim_disk::SimDisk;
 pub(crate) use superblock::{FRAGMENT_SEED, STRIPE_RECORDS};
+pub(crate) use types::OBJECT_BYTES_MAX;
 pub(crate) use types::Pending;
 pub use types::{
-    BLOCK_BYTES, Digest, LostBlock, META_KEY_BYTES_MAX, META_VALUE_BYTES_MAX, OBJECT_BYTES_MAX, ObjectInfo,
-    ObjectKey, Op, Piece, Placed, Progress, Space, StoreError, Submitted, Ticket, Transaction,
+    BLOCK_BYTES, Digest, LostBlock, ObjectInfo, ObjectKey, Op, Piece, Placed, Progress, Space, StoreError,
+    Submitted, Ticket, Transaction,
 };

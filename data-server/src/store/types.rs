@@ -10,13 +10,13 @@ use thiserror::Error;
 pub const BLOCK_BYTES: usize = protocol::crc32c::BLOCK_BYTES;
 
 /// The largest object any pool may configure, in bytes.
-pub const OBJECT_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const OBJECT_BYTES_MAX: u64 = 64 << 20;
 
 /// The longest meta key, in bytes.
-pub const META_KEY_BYTES_MAX: usize = 64;
+pub(crate) const META_KEY_BYTES_MAX: usize = 64;
 
 /// The longest meta value, in bytes.
-pub const META_VALUE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const META_VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// Names one object. Field order is the index order: `Ord` compares group, inode, chunk, so that the objects
 /// of one inode are neighbours and a purge is a range delete within one placement group.

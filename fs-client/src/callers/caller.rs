@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 /// Whether `/proc` shows the pid namespace that the kernel's requests use, which is ours.
-pub fn proc_is_ours() -> bool {
+pub(crate) fn proc_is_ours() -> bool {
     own_number() == Some(std::process::id())
 }
 

@@ -66,7 +66,7 @@ pub enum Exit {
 }
 
 /// Whether task `tid` is past its last signal: its exit waits for what it started before.
-pub fn exit_of(tid: u32) -> Option<Exit> {
+pub(crate) fn exit_of(tid: u32) -> Option<Exit> {
     // Reading `stat` would block on a task that closes its files in `exec`, and so waits for the mount. One that exits has no
     // memory by then.
     let has_memory = |status: Vec<u8>| value_of(&status, b"VmSize:").is_some();

@@ -17,7 +17,7 @@ pub(crate) mod progress;
 pub(crate) mod rights;
 mod users;
 
-pub use caller::proc_is_ours;
+pub(crate) use caller::proc_is_ours;
 pub(crate) use caller::{Caller, command_of, is_own, is_runnable, is_running, process_of, status_field};
 
 use crate::core::padding::{Activity, Progress, Verdict};

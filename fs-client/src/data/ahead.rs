@@ -151,7 +151,7 @@ impl DataClient {
     }
 
     /// Whoever read this file in sequence has closed it.
-    pub fn forget_ahead(&self, inode: InodeId) {
+    pub(crate) fn forget_ahead(&self, inode: InodeId) {
         self.ahead.borrow_mut().kept.retain(|kept| kept.piece.object.inode != inode);
     }
 

@@ -62,7 +62,7 @@ use window::Window;
 use write_data::Payload;
 
 /// Payload bytes in flight in one direction; further operations wait. Writes that wait for a server keep no reads waiting.
-pub const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
+pub(crate) const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 /// The bytes of an operation that takes longer are not counted any more.
 const ROOM_PATIENCE: Duration = Duration::from_secs(1);
 /// Configurations of a group that writes without a sync are remembered of: the loss of older ones is not noticed.
@@ -308,7 +308,7 @@ impl DataClient {
     }
 
     /// Groups that this mount wrote to since they were last synced.
-    pub fn unsynced_groups(&self) -> usize {
+    pub(crate) fn unsynced_groups(&self) -> usize {
         self.unsynced.borrow().len()
     }
 

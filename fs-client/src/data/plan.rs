@@ -43,7 +43,7 @@ pub struct TooFar;
 
 impl ChunkedFile {
     /// Largest file size.
-    pub fn size_max(&self) -> u64 {
+    pub(crate) fn size_max(&self) -> u64 {
         let chunks = u64::from(u32::MAX) + 1;
         chunks.saturating_mul(u64::from(self.chunk_size)).min(FILE_SIZE_MAX)
     }

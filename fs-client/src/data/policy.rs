@@ -151,7 +151,7 @@ impl ReadPolicy {
     }
 
     /// Whether one more hedge fits into the bounds; if so, it counts.
-    pub fn may_hedge(&mut self, now: Duration) -> bool {
+    pub(crate) fn may_hedge(&mut self, now: Duration) -> bool {
         let passed = now.saturating_sub(self.refilled);
         self.refilled = now.max(self.refilled);
         let refill = HEDGES_PER_MS.saturating_mul(i64::try_from(passed.as_millis()).unwrap_or(i64::MAX));
@@ -189,7 +189,7 @@ impl ReadPolicy {
     }
 
     /// A hedge was of no use: the one that was asked first answered first.
-    pub fn useless(&mut self) {
+    pub(crate) fn useless(&mut self) {
         self.hedges = (self.hedges - USELESS).max(-HEDGES_MAX);
     }
 

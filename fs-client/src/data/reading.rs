@@ -115,7 +115,7 @@ struct Plan {
 
 impl DataClient {
     /// How reads were answered so far.
-    pub fn read_counts(&self) -> ReadCounts {
+    pub(crate) fn read_counts(&self) -> ReadCounts {
         self.read_counts.get()
     }
 
@@ -130,7 +130,7 @@ impl DataClient {
     }
 
     /// The metadata leader spoke of this map epoch: members that know only older ones are of no use.
-    pub fn note_epoch(&self, epoch: MapEpoch) {
+    pub(crate) fn note_epoch(&self, epoch: MapEpoch) {
         self.heard.set(self.heard.get().max(epoch));
     }
 
@@ -155,7 +155,7 @@ impl DataClient {
     /// When all have come, every object is asked whether it still is what was read. If so, all of them were that at once,
     /// between the last piece and the first question. If not, somebody writes to these objects, though perhaps elsewhere
     /// in them: from then on all is read twice and the bytes are compared.
-    pub async fn read_together(
+    pub(crate) async fn read_together(
         self: &Rc<Self>,
         basis: &Basis,
         pieces: &[Piece],

@@ -20,7 +20,7 @@ const ENTRY_BYTES_PLUS: u32 = 160;
 
 impl ZabFs {
     pub(super) async fn readdir(
-        &self,
+        self: &Rc<Self>,
         request: RequestHeader,
         handle: u64,
         offset: u64,

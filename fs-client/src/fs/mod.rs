@@ -48,7 +48,7 @@ use crate::core::removers;
 use crate::data::DataClient;
 use crate::durable::{LOSSES_XATTR, SYNC_XATTR};
 use crate::engine::{Caching, Engine, EngineConfig};
-use crate::fuse::{Filesystem, Interrupt, Mount, Notifier, Operation, Reply, RequestHeader, Waiting};
+use crate::fuse::{Filesystem, Interrupt, Mount, Operation, Reply, RequestHeader, Waiting};
 use crate::meta::MetaClient;
 use crate::mount_options::CacheOptions;
 use crate::self_calls::{HANDLE_IOCTL, KNOCK};
@@ -191,22 +191,17 @@ impl ZabFs {
         self.engine.files.take_precautions();
     }
 
-    /// It is mounted, and the kernel can be told something.
-    pub fn set_notifier(&self, notifier: Notifier) {
-        self.kernel.set_notifier(notifier);
-    }
-
-    /// As [`set_notifier`](Self::set_notifier), and tells the mount's device number and the kernel's capabilities. Without
+    /// It is mounted: tells the mount's device number and the kernel's capabilities. Without
     /// these a lost lock stops only its own descriptor, not the whole process.
     ///
     /// # Errors
     /// The mount's device cannot be duplicated.
-    pub fn set_mount(&self, mount: &Mount) -> std::io::Result<()> {
+    pub(crate) fn set_mount(&self, mount: &Mount) -> std::io::Result<()> {
         self.kernel.set_mount(mount)
     }
 
     /// Keeps what is shown when servers are gone: never ends.
-    pub async fn keep_last_known(self: Rc<Self>) {
+    pub(crate) async fn keep_last_known(self: Rc<Self>) {
         loop {
             // Only once: asking would take the root from a silent mount, which nobody here needs. The kernel's requests refresh it.
             if self.state.root_seen.borrow().is_none() || self.state.root_acl_seen.borrow().is_none() {

@@ -16,7 +16,7 @@ use protocol::{Attr, Errno, FileKind, Timestamp};
 use std::time::Duration;
 
 /// Bytes of a reply's header.
-pub const HEADER_SIZE: usize = 16;
+pub(crate) const HEADER_SIZE: usize = 16;
 
 /// `st_blksize`, by which programs size their buffers. `docs/reference/BENCHMARKS.md` has the measurement.
 const PREFERRED_IO_BYTES: u32 = 16 << 10;

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Most background requests (read-ahead, writeback, RELEASE, asynchronous direct I/O) that the kernel has
 /// outstanding. Large, or a RELEASE waits behind reads that hang and a dead process keeps its lock.
-pub const BACKGROUND_MAX: u16 = 8192;
+pub(crate) const BACKGROUND_MAX: u16 = 8192;
 
 /// What we ask for, and why.
 ///
@@ -90,7 +90,7 @@ pub struct Granted {
 
 impl Granted {
     /// Whether SETXATTR has its extended form.
-    pub fn setxattr_ext(&self) -> bool {
+    pub(crate) fn setxattr_ext(&self) -> bool {
         self.granted.contains(InitFlags::FUSE_SETXATTR_EXT)
     }
 

@@ -38,8 +38,8 @@ mod effects;
 pub mod encode;
 pub mod fatal {
     //! Is a fatal signal on its way to a task?
-    pub use crate::callers::fate::{Exit, Look, Verdict, exit_of, look};
-    pub use crate::callers::proc_is_ours;
+    pub(crate) use crate::callers::fate::exit_of;
+    pub use crate::callers::fate::{Exit, Look, Verdict, look};
 }
 mod fusermount;
 pub mod init;

@@ -230,7 +230,7 @@ impl Mount {
     }
 
     /// Its device number (major, minor), as `st_dev` shows it.
-    pub fn device_number(&self) -> (u32, u32) {
+    pub(crate) fn device_number(&self) -> (u32, u32) {
         (self.info.major, self.info.minor)
     }
 

@@ -25,7 +25,7 @@ impl Notifier {
 
     /// Drops the node's attributes and, from `offset` on, `length` bytes of its pages (0: all that follow).
     /// Blocks on READs and WRITEs in flight there. Always succeeds if the node is known.
-    pub fn inval_inode(&self, node: u64, offset: u64, length: u64) -> io::Result<Known> {
+    pub(crate) fn inval_inode(&self, node: u64, offset: u64, length: u64) -> io::Result<Known> {
         self.send(&inval_inode(node, offset.min(i64::MAX as u64) as i64, length.min(i64::MAX as u64) as i64))
     }
 
@@ -70,7 +70,7 @@ impl Notifier {
     }
 
     /// Says that a polled file may have become ready.
-    pub fn poll_wakeup(&self, poll_handle: u64) -> io::Result<()> {
+    pub(crate) fn poll_wakeup(&self, poll_handle: u64) -> io::Result<()> {
         let mut writer = Writer::notification(notify::POLL);
         writer.u64(poll_handle);
         self.send(&writer.finish(Vec::new())).map(|_| ())

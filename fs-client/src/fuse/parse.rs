@@ -27,9 +27,9 @@ use protocol::Timestamp;
 use std::ops::Range;
 
 /// Bytes of the header.
-pub const HEADER_SIZE: usize = 40;
+pub(crate) const HEADER_SIZE: usize = 40;
 /// Bytes of the header of a WRITE and its fixed struct, before the data.
-pub const WRITE_HEAD_SIZE: usize = HEADER_SIZE + 40;
+pub(crate) const WRITE_HEAD_SIZE: usize = HEADER_SIZE + 40;
 
 /// What one read of the device gave.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl ParseError {
 }
 
 /// Whether the kernel waits for an answer to this opcode.
-pub fn expects_reply(opcode: u32) -> bool {
+pub(crate) fn expects_reply(opcode: u32) -> bool {
     !matches!(opcode, opcode::FORGET | opcode::BATCH_FORGET | opcode::INTERRUPT | opcode::NOTIFY_REPLY)
 }
 

@@ -47,7 +47,7 @@ pub enum Reply {
 }
 
 /// Most pieces of [`Reply::DataParts`] that go out as they are.
-pub const DATA_PARTS_MAX: usize = 256;
+pub(crate) const DATA_PARTS_MAX: usize = 256;
 
 impl From<Errno> for Reply {
     fn from(errno: Errno) -> Self {

@@ -16,15 +16,15 @@ use std::time::{Duration, Instant};
 
 /// Most INTERRUPTs that are kept for requests that are not registered yet; the oldest goes first. Almost all of
 /// them are for requests that were answered meanwhile.
-pub const EARLY_MAX: usize = 1024;
+pub(crate) const EARLY_MAX: usize = 1024;
 /// Most operations that go on for callers that are gone. At the bound new requests get EAGAIN, except those that
 /// give something back (RELEASE, RELEASEDIR, FLUSH) and pages of mappings, which have a bound of their own.
-pub const ABANDONED_MAX: usize = 4096;
+pub(crate) const ABANDONED_MAX: usize = 4096;
 /// Most bytes that such operations keep to write them; beyond, new WRITEs get EAGAIN, too.
-pub const ABANDONED_BYTES_MAX: usize = 256 << 20;
+pub(crate) const ABANDONED_BYTES_MAX: usize = 256 << 20;
 /// From this age on, the caller of a READ, WRITE or FLUSH is looked at even without an INTERRUPT: in asynchronous direct
 /// I/O the kernel waits uninterruptibly and sends none. So does a FLUSH at the end of a program.
-pub const WATCH_AFTER: Duration = Duration::from_millis(500);
+pub(crate) const WATCH_AFTER: Duration = Duration::from_millis(500);
 
 /// Requests that change the tree, beside an OPEN that truncates.
 const CHANGING: [u32; 17] = [
@@ -193,12 +193,12 @@ impl Waiting {
     }
 
     /// Abandoned operations that may still change the bytes of `node`.
-    pub fn changes_to(&self, node: u64) -> Vec<u64> {
+    pub(crate) fn changes_to(&self, node: u64) -> Vec<u64> {
         self.abandoned_changes(|pending| pending.subject == node)
     }
 
     /// Abandoned operations that may still change the bytes of any file for `process`.
-    pub fn changes_by(&self, process: u32) -> Vec<u64> {
+    pub(crate) fn changes_by(&self, process: u32) -> Vec<u64> {
         self.abandoned_changes(|pending| pending.process.is_none_or(|known| known == process))
     }
 

@@ -36,7 +36,7 @@ impl MetaClient {
     }
 
     /// Changes something, exactly once, and only as part of what began in `generation`.
-    pub async fn write_in(
+    pub(crate) async fn write_in(
         self: &Rc<Self>,
         generation: Option<u64>,
         op: WriteOp,
@@ -104,7 +104,7 @@ impl MetaClient {
     }
 
     /// As [`write_in`](Self::write_in), but asks once: `None` if something of another session is in the way.
-    pub async fn write_or_busy(
+    pub(crate) async fn write_or_busy(
         self: &Rc<Self>,
         generation: u64,
         op: WriteOp,
@@ -135,7 +135,7 @@ impl MetaClient {
 
     /// As [`write_in`](Self::write_in) for an operation that opens `handle`: from now on the handle is named to
     /// every new leader.
-    pub async fn write_opening(
+    pub(crate) async fn write_opening(
         self: &Rc<Self>,
         generation: u64,
         handle: u64,

@@ -211,7 +211,7 @@ impl MetaClient {
     }
 
     /// Whether nobody else changes a file now, of which the view with this number is known.
-    pub fn is_view_leased(&self, inode: InodeId, data_revision: u64) -> bool {
+    pub(crate) fn is_view_leased(&self, inode: InodeId, data_revision: u64) -> bool {
         self.cache.borrow().data_revision(os::boottime(), inode) == Some(data_revision)
     }
 

@@ -272,7 +272,7 @@ impl MetaClient {
     }
 
     /// Who is told of events; only the first call counts.
-    pub fn on_event(&self, handler: impl Fn(MetaEvent) + 'static) {
+    pub(crate) fn on_event(&self, handler: impl Fn(MetaEvent) + 'static) {
         let _ = self.events.set(Box::new(handler));
     }
 
@@ -384,7 +384,7 @@ impl MetaClient {
     }
 
     /// The session was fenced, says somebody who knows: gives it up and opens another.
-    pub fn lose_session(&self, why: &str) {
+    pub(crate) fn lose_session(&self, why: &str) {
         if self.closing.get() {
             return;
         }
@@ -427,12 +427,12 @@ impl MetaClient {
     }
 
     /// The last state of the cluster that was heard of.
-    pub fn last_status(&self) -> Option<ClusterStatus> {
+    pub(crate) fn last_status(&self) -> Option<ClusterStatus> {
         self.state.borrow().last_status.clone()
     }
 
     /// Writes that wait for their answer.
-    pub fn unanswered_writes(&self) -> usize {
+    pub(crate) fn unanswered_writes(&self) -> usize {
         self.state.borrow().ordered.len()
     }
 

@@ -17,7 +17,7 @@ use std::io::{BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 /// The newest version of a file in clear. The rows have their own, in the head.
-pub const BACKUP_FORMAT: u32 = 2;
+pub(crate) const BACKUP_FORMAT: u32 = 2;
 /// The version without compressed blocks.
 const PLAIN_FORMAT: u32 = 1;
 /// Rows of this format and later ones are compressed: no release that would refuse the file could use them.

@@ -128,7 +128,7 @@ impl Restore {
     ///
     /// # Errors
     /// As there, or one of them has no data server.
-    pub fn run_with_maintenance(&self, hosts: &BTreeSet<String>) -> Result<Restored, BackupError> {
+    pub(crate) fn run_with_maintenance(&self, hosts: &BTreeSet<String>) -> Result<Restored, BackupError> {
         self.run_within(Succession::default(), hosts)
     }
 

@@ -45,12 +45,13 @@ mod read_at;
 mod role;
 mod scheduler;
 
-pub use crate::replica::broadcast::{AtPeer, Broadcast};
+pub use crate::replica::broadcast::Broadcast;
 pub use crate::replica::budget::TURN_ROWS_DEFAULT;
 pub use crate::replica::outbox::{DataCalls, TrimFailed};
 pub use crate::replica::{ClientId, CoreConfig, Now};
 pub use crate::tree::leases::LEASES_MAX_DEFAULT;
-pub use crate::tree::purge::UNDER_WAY_MAX;
+pub(crate) use crate::tree::purge::UNDER_WAY_MAX;
+
 pub use crate::tree::znode::Overrun;
 
 pub(crate) use edge::calls::call_label;
@@ -193,7 +194,7 @@ impl<D: Disk, T> Core<D, T> {
     }
 
     /// Limits the read leases of all sessions together, instead of [`LEASES_MAX_DEFAULT`].
-    pub fn set_leases_max(&mut self, leases: usize) {
+    pub(crate) fn set_leases_max(&mut self, leases: usize) {
         self.replica.options.leases_max = Some(leases);
     }
 

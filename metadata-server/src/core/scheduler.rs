@@ -105,7 +105,7 @@ impl<D: Disk, T> Core<D, T> {
     }
 
     /// Whether the budget is spent: reads through [`znode_host`](Self::znode_host) should wait for the next tick.
-    pub fn is_turn_over(&self) -> bool {
+    pub(crate) fn is_turn_over(&self) -> bool {
         self.replica.is_turn_over()
     }
 

@@ -275,7 +275,7 @@ impl Quorum {
 
     /// Whether this server could get its state again if it lost it now: from its log, or from others, who are a quorum in
     /// sync without it. While one of three is being rebuilt, no other can.
-    pub fn can_lose_state(&self) -> bool {
+    pub(crate) fn can_lose_state(&self) -> bool {
         self.log_is_complete() || self.inner.peer.borrow().is_dispensable()
     }
 

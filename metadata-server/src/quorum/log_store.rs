@@ -98,7 +98,7 @@ impl OpenedLog {
     ///
     /// # Errors
     /// As there.
-    pub fn read_for(
+    pub(crate) fn read_for(
         directory: Arc<dyn Directory>,
         generation: u64,
         start: Zxid,
@@ -298,7 +298,8 @@ impl LogStore {
     }
 
     /// The last zxid that a crash would leave.
-    pub fn durable_last(&self) -> Zxid {
+    #[cfg(test)]
+    pub(crate) fn durable_last(&self) -> Zxid {
         self.durable_last
     }
 
@@ -315,7 +316,8 @@ impl LogStore {
     }
 
     /// Segment files in use.
-    pub fn segment_count(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn segment_count(&self) -> usize {
         (self.current().number + 1 - self.archived.from) as usize
     }
 
@@ -439,7 +441,7 @@ impl LogStore {
     ///
     /// # Errors
     /// The disk failed; poisons the log.
-    pub fn start_generation(&mut self, generation: u64, start: Zxid) -> Result<(), StorageError> {
+    pub(crate) fn start_generation(&mut self, generation: u64, start: Zxid) -> Result<(), StorageError> {
         self.commit()?;
         self.guarded(|log| {
             let header = first_segment(generation, start);
@@ -458,7 +460,7 @@ impl LogStore {
     ///
     /// # Errors
     /// The disk failed; poisons the log.
-    pub fn remove_other_generations(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn remove_other_generations(&mut self) -> Result<(), StorageError> {
         self.guarded(|log| {
             let generation = log.current().generation;
             let names = log.directory.list().map_err(StorageError::io("list", "the data directory"))?;

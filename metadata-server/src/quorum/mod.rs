@@ -44,9 +44,8 @@ pub(crate) use driver::Space;
 pub use error::{LogDamaged, StorageError};
 pub use handle::{PeerStatus, Quorum, QuorumConfig, QuorumError, QuorumStatus, TXN_BYTES_MAX};
 pub use log_store::LogOptions;
-pub use state_machine::{
-    CheckpointJob, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotSink, SnapshotSource, StateError, StateMachine,
-};
+pub(crate) use state_machine::SNAPSHOT_CHUNK_BYTES_MAX;
+pub use state_machine::{CheckpointJob, SnapshotSink, SnapshotSource, StateError, StateMachine};
 pub(crate) use storage::can_lose_state;
 pub use storage::{Storage, StorageOptions};
 

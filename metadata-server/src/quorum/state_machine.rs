@@ -26,7 +26,7 @@ use zab::{Role, Zxid};
 pub type StateError = Box<dyn Error + Send + Sync>;
 
 /// The longest chunk of a snapshot stream, in bytes. One transaction, the largest unit there is, fits.
-pub const SNAPSHOT_CHUNK_BYTES_MAX: usize = 4 << 20;
+pub(crate) const SNAPSHOT_CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// The replicated state machine.
 ///

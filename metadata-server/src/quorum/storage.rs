@@ -200,7 +200,7 @@ impl Storage {
     }
 
     /// Whether the state is gone, and the log does not go back to the beginning.
-    pub fn lacks_state(&self) -> bool {
+    pub(crate) fn lacks_state(&self) -> bool {
         !self.record().log_is_complete() && !self.state_path().exists()
     }
 

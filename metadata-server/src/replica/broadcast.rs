@@ -4,7 +4,7 @@ use crate::quorum::PeerStatus;
 use bytes::Bytes;
 use protocol::meta::Refusals;
 use protocol::transport::EndpointStats;
-use zab::{ChangeError, Membership, MembershipChange, Peer, PeerId, ProposeError, ReadError, Tick, Zxid};
+use zab::{ChangeError, Membership, MembershipChange, PeerId, ProposeError, ReadError, Zxid};
 
 /// The calls into the quorum. None of them waits, and none calls back: what they cause comes through the core's
 /// `handle_*`.
@@ -78,65 +78,5 @@ pub(crate) fn refusals(zab: zab::Counters, transport: EndpointStats) -> Refusals
         requests: 0,
         foreign: zab.malformed + zab.foreign,
         stale: zab.stale,
-    }
-}
-
-/// A bare peer at one moment.
-pub struct AtPeer<'a> {
-    /// The peer.
-    pub peer: &'a mut Peer,
-    /// Its clock.
-    pub now: Tick,
-}
-
-impl Broadcast for AtPeer<'_> {
-    fn propose(&mut self, txn: Bytes) -> Result<Zxid, ProposeError> {
-        self.peer.propose(txn, self.now)
-    }
-
-    fn read_index(&mut self, number: u64) -> Result<(), ReadError> {
-        self.peer.read_index(number, self.now)
-    }
-
-    fn read_index_soon(&mut self, number: u64) -> Result<(), ReadError> {
-        self.peer.read_index_soon(number, self.now)
-    }
-
-    fn has_room(&self, txns: &[Bytes]) -> bool {
-        self.peer.has_room(txns)
-    }
-
-    fn set_election_timeout(&mut self, ms: Option<u64>) {
-        self.peer.set_election_timeout(ms);
-    }
-
-    fn health(&self) -> zab::Health {
-        self.peer.health()
-    }
-
-    fn lease_valid(&self) -> bool {
-        self.peer.lease_valid(self.now)
-    }
-
-    fn expedite(&mut self, follower: PeerId) {
-        self.peer.expedite(follower);
-    }
-
-    fn peers(&self) -> Vec<PeerStatus> {
-        let status =
-            |(id, counts)| PeerStatus { id, connected: true, acknowledged: None, counts: Some(counts) };
-        self.peer.followers().into_iter().map(status).collect()
-    }
-
-    fn refusals(&self) -> Refusals {
-        refusals(self.peer.counters(), EndpointStats::default())
-    }
-
-    fn membership(&self) -> (Membership, bool) {
-        (self.peer.membership().clone(), self.peer.is_membership_settled())
-    }
-
-    fn change_membership(&mut self, change: &MembershipChange) -> Result<Zxid, ChangeError> {
-        self.peer.change_membership(change, self.now)
     }
 }

@@ -163,7 +163,7 @@ impl<D: Disk + ?Sized> Layers<D> {
     }
 
     /// Forgets everything that was proposed and not committed.
-    pub fn drop_speculative(&mut self) {
+    pub(crate) fn drop_speculative(&mut self) {
         self.speculative = Rows::default();
     }
 
@@ -173,12 +173,12 @@ impl<D: Disk + ?Sized> Layers<D> {
     }
 
     /// Bytes in the committed layer: what the next checkpoint will write.
-    pub fn committed_bytes(&self) -> usize {
+    pub(crate) fn committed_bytes(&self) -> usize {
         self.committed_bytes
     }
 
     /// Whether a checkpoint is being written.
-    pub fn is_freezing(&self) -> bool {
+    pub(crate) fn is_freezing(&self) -> bool {
         self.frozen.is_some()
     }
 
@@ -442,7 +442,7 @@ impl<'a> Draft<'a> {
     }
 
     /// The changes.
-    pub fn into_writes(self) -> Writes {
+    pub(crate) fn into_writes(self) -> Writes {
         self.writes
     }
 }

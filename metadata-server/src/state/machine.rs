@@ -432,7 +432,7 @@ impl<D: Disk + ?Sized> Machine<D> {
     }
 
     /// Whether a checkpoint is under way.
-    pub fn is_freezing(&self) -> bool {
+    pub(crate) fn is_freezing(&self) -> bool {
         self.layers.is_freezing()
     }
 

@@ -97,7 +97,7 @@ impl OpenTable {
     }
 
     /// The inode that nothing but the reply to `sequence` keeps open for the session.
-    pub fn kept_by_reply(&self, session: SessionId, sequence: u64) -> Option<InodeId> {
+    pub(crate) fn kept_by_reply(&self, session: SessionId, sequence: u64) -> Option<InodeId> {
         let inode = *self.unseen.get(&session)?.get(&sequence)?;
         let has_handle = self.by_session.get(&session).is_some_and(|inodes| inodes.contains(&inode));
         (!has_handle).then_some(inode)

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 /// The pool that new files go to.
 pub const DEFAULT_POOL: PoolId = PoolId(1);
 /// Name at the root that every mount reserves.
-pub const RESERVED_NAME: &[u8] = b".zabfs";
+pub(crate) const RESERVED_NAME: &[u8] = b".zabfs";
 
 /// Why a request did not become a transaction.
 #[derive(Debug, thiserror::Error)]

@@ -18,7 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 pub const FORMAT_VERSION: u32 = 13;
 /// The oldest that is read. A state has the newest that its cluster's protocol version allows, from the first transaction on
 /// that needs it.
-pub const FORMAT_VERSION_OLDEST: u32 = 2;
+pub(crate) const FORMAT_VERSION_OLDEST: u32 = 2;
 
 /// An inode (= znode).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,7 +101,7 @@ impl Inode {
     }
 
     /// Sets the allocated bytes and the blocks that `stat` shows.
-    pub fn set_allocated(&mut self, bytes: u64) {
+    pub(crate) fn set_allocated(&mut self, bytes: u64) {
         self.allocated = bytes;
         self.attr.blocks = bytes.div_ceil(512);
     }

@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 
 /// Items that data servers are asked about at once: many files are deleted together, and each takes a round trip and a
 /// transaction.
-pub const UNDER_WAY_MAX: usize = 16;
+pub(crate) const UNDER_WAY_MAX: usize = 16;
 /// Items read from the queue at a time.
 const BATCH: usize = 16;
 /// Between two passes through the queue, if nothing comes into it, in milliseconds.

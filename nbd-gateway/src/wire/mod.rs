@@ -4,7 +4,8 @@ mod handshake;
 mod request;
 
 pub use handshake::{Description, Handshake, Refusal, Step};
-pub use request::{Command, Errno, Extent, HEADER_BYTES, PAYLOAD_BYTES_MAX, Request, Terms};
+pub(crate) use request::PAYLOAD_BYTES_MAX;
+pub use request::{Command, Errno, Extent, HEADER_BYTES, Request, Terms};
 
 /// The peer has broken the protocol so that nothing after it can be understood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

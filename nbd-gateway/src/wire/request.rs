@@ -7,7 +7,7 @@ use std::ops::Range;
 /// Bytes of a request before its payload.
 pub const HEADER_BYTES: usize = 28;
 /// Most bytes of one read or write.
-pub const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
+pub(crate) const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
 
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const SIMPLE_MAGIC: u32 = 0x6744_6698;
@@ -161,7 +161,7 @@ impl Terms {
     }
 
     /// The reply to a read, which the bytes of `range` must follow.
-    pub fn reply_with_data(self, cookie: u64, range: &Range<u64>) -> Bytes {
+    pub(crate) fn reply_with_data(self, cookie: u64, range: &Range<u64>) -> Bytes {
         match self.is_structured && !range.is_empty() {
             true => chunk(cookie, 1, &range.start.to_be_bytes(), (range.end - range.start) as u32),
             false => self.reply(cookie, Ok(())),
@@ -169,7 +169,7 @@ impl Terms {
     }
 
     /// The reply to a request for the block status.
-    pub fn reply_with_extents(self, cookie: u64, extents: &[Extent]) -> Bytes {
+    pub(crate) fn reply_with_extents(self, cookie: u64, extents: &[Extent]) -> Bytes {
         assert!(self.has_allocation && !extents.is_empty(), "a block status is asked for, and has an extent");
         let numbers = extents.iter().flat_map(|extent| [extent.length, if extent.is_hole { 3 } else { 0 }]);
         chunk(

@@ -10,7 +10,7 @@ pub mod rotation;
 mod scope;
 mod token;
 
-pub use scope::{NOBODY, SUBTREE_BYTES_MAX, Scope};
+pub use scope::{NOBODY, Scope};
 pub use token::{Secret, Token, TokenHash};
 
 use crate::id::SessionId;
@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 /// Longest machine name in bytes. With a role and a number it fits a certificate's name.
-pub const MACHINE_BYTES_MAX: usize = 40;
+pub(crate) const MACHINE_BYTES_MAX: usize = 40;
 /// Most machines that one token admits.
 pub const TOKEN_USES_MAX: u32 = 256;
 /// Longest life of a token, in seconds.

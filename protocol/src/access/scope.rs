@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// The user and group that root is mapped to.
 pub const NOBODY: u32 = 65_534;
 /// Longest path of a subtree, in bytes.
-pub const SUBTREE_BYTES_MAX: usize = 1024;
+pub(crate) const SUBTREE_BYTES_MAX: usize = 1024;
 
 /// What a client's certificate is confined to. The default has no limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

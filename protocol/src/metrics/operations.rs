@@ -39,7 +39,7 @@ impl OperationStats {
     }
 
     /// The sum of their latencies.
-    pub fn total_time(&self) -> Duration {
+    pub(crate) fn total_time(&self) -> Duration {
         Duration::from_nanos(self.nanoseconds)
     }
 

@@ -191,7 +191,7 @@ impl FrameReceiver {
     }
 
     /// The next frame with its header still encoded.
-    pub async fn recv_frame(&mut self) -> Result<Option<Frame>, TransportError> {
+    pub(crate) async fn recv_frame(&mut self) -> Result<Option<Frame>, TransportError> {
         match self.assemble().await {
             Ok(frame) => Ok(frame.inspect(|frame| self.connection.traffic().note(frame.payload.len()))),
             Err(RawError::Frame(error)) => Err(self.malformed(error)),

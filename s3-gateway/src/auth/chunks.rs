@@ -8,7 +8,7 @@ use hyper::HeaderMap;
 use s3s::{S3Result, s3_error};
 
 /// Largest chunk with a signature of its own. No more is stored before it is known to be genuine.
-pub const SIGNED_CHUNK_BYTES_MAX: u64 = 8 << 20;
+pub(crate) const SIGNED_CHUNK_BYTES_MAX: u64 = 8 << 20;
 /// Longest line before a chunk, and most bytes behind the last one.
 const LINE_BYTES_MAX: usize = 256;
 const TRAILER_BYTES_MAX: usize = 4096;

@@ -140,10 +140,6 @@ impl Primary {
         self.scrub.credit = (self.scrub.credit + bytes).min(bytes);
     }
 
-    pub(in crate::pg) fn lacks_scrub_credit(&self, g: &Group) -> bool {
-        self.is_scrubbing(g) && self.scrub.credit <= 0
-    }
-
     pub(in crate::pg) fn upcoming_scrub(&self, g: &Group) -> Option<crate::pg::Upcoming> {
         match &self.scrub.range {
             _ if g.stalled || self.cold.audit.holds_up_scrub() => None,

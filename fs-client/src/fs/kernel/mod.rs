@@ -65,7 +65,7 @@ pub(crate) struct Kernel {
 }
 
 impl Kernel {
-    pub(in crate::fs) fn set_notifier(&self, notifier: Notifier) {
+    fn set_notifier(&self, notifier: Notifier) {
         // There is one mount.
         let _ = self.notifier.set(notifier);
     }

@@ -215,7 +215,7 @@ pub(super) fn propose(map: &ClusterMap, crush: &CrushMap, moves_max: usize, know
 }
 
 /// How many replicas the automatic balancer may move at a time.
-pub fn auto_moves(map: &ClusterMap) -> usize {
+pub(crate) fn auto_moves(map: &ClusterMap) -> usize {
     let replicas: usize = map.pools.values().map(|pool| pool.pg_num as usize * pool.size as usize).sum();
     (replicas / AUTO_SHARE).clamp(1, AUTO_MOVES_MAX)
 }

@@ -434,7 +434,7 @@ pub fn states(map: &ClusterMap) -> BTreeMap<String, u32> {
 }
 
 /// Number of a pool's groups by state.
-pub fn states_of(map: &ClusterMap, id: PoolId) -> BTreeMap<String, u32> {
+pub(crate) fn states_of(map: &ClusterMap, id: PoolId) -> BTreeMap<String, u32> {
     let mut states = BTreeMap::new();
     for (_, state) in group_states(map, id) {
         *states.entry(state).or_insert(0) += 1;

@@ -4,7 +4,7 @@ use super::*;
 use protocol::{DataServerId, PgId, PoolId, StoreUuid};
 
 /// Key of a data server in the map.
-pub fn map_server(id: DataServerId) -> Key {
+pub(crate) fn map_server(id: DataServerId) -> Key {
     map_entry(MAP_SERVER, u64::from(id.0))
 }
 
@@ -14,12 +14,12 @@ pub fn map_pool(id: PoolId) -> Key {
 }
 
 /// Key that says that a pool was removed.
-pub fn map_pool_removed(id: PoolId) -> Key {
+pub(crate) fn map_pool_removed(id: PoolId) -> Key {
     map_entry(MAP_POOL_REMOVED, u64::from(id.0))
 }
 
 /// Key of the kind of a data server's device.
-pub fn map_class(id: DataServerId) -> Key {
+pub(crate) fn map_class(id: DataServerId) -> Key {
     map_entry(MAP_CLASS, u64::from(id.0))
 }
 
@@ -29,29 +29,29 @@ pub fn map_blocked(id: SessionId) -> Key {
 }
 
 /// Key of an automatic decision to take a server out.
-pub fn map_auto_out(id: DataServerId) -> Key {
+pub(crate) fn map_auto_out(id: DataServerId) -> Key {
     map_entry(MAP_AUTO_OUT, u64::from(id.0))
 }
 
 /// Key of the mark of a server's last start.
-pub fn map_start(id: DataServerId) -> Key {
+pub(crate) fn map_start(id: DataServerId) -> Key {
     map_entry(MAP_START, u64::from(id.0))
 }
 
 /// Key of the store of a server that was removed.
-pub fn map_removed(id: DataServerId, store: StoreUuid) -> Key {
+pub(crate) fn map_removed(id: DataServerId, store: StoreUuid) -> Key {
     let mut key = map_entry(MAP_REMOVED, u64::from(id.0));
     key.extend_from_slice(&store.0.to_be_bytes());
     key
 }
 
 /// Key of a group's overrides.
-pub fn map_override(pg: PgId) -> Key {
+pub(crate) fn map_override(pg: PgId) -> Key {
     map_entry(MAP_OVERRIDE, pg.to_u64())
 }
 
 /// Key of the CRUSH map.
-pub fn map_crush() -> Key {
+pub(crate) fn map_crush() -> Key {
     vec![MAP, MAP_CRUSH]
 }
 

@@ -276,36 +276,36 @@ pub const MAP_SERVER: u8 = 1;
 /// A pool.
 pub const MAP_POOL: u8 = 2;
 /// A fenced session.
-pub const MAP_BLOCKED: u8 = 3;
+pub(crate) const MAP_BLOCKED: u8 = 3;
 /// A server that was taken out because it stayed away, not by a person.
-pub const MAP_AUTO_OUT: u8 = 4;
+pub(crate) const MAP_AUTO_OUT: u8 = 4;
 /// The CRUSH map's text.
-pub const MAP_CRUSH: u8 = 5;
+pub(crate) const MAP_CRUSH: u8 = 5;
 /// A store whose server was removed.
-pub const MAP_REMOVED: u8 = 6;
+pub(crate) const MAP_REMOVED: u8 = 6;
 
 /// A pool that was removed.
-pub const MAP_POOL_REMOVED: u8 = 7;
+pub(crate) const MAP_POOL_REMOVED: u8 = 7;
 /// Kind of a data server's device.
-pub const MAP_CLASS: u8 = 8;
+pub(crate) const MAP_CLASS: u8 = 8;
 /// What replaces servers that CRUSH chose for a group.
-pub const MAP_OVERRIDE: u8 = 9;
+pub(crate) const MAP_OVERRIDE: u8 = 9;
 /// The mark of a data server's start that registered last.
-pub const MAP_START: u8 = 10;
+pub(crate) const MAP_START: u8 = 10;
 
 /// Kinds of [`LOCK`] keys.
-pub const LOCK_FLOCK: u8 = 1;
+pub(crate) const LOCK_FLOCK: u8 = 1;
 /// POSIX byte ranges.
-pub const LOCK_POSIX: u8 = 2;
+pub(crate) const LOCK_POSIX: u8 = 2;
 /// A named lock.
 pub const LOCK_NAMED: u8 = 3;
 
 /// Kinds of [`OWNED`] keys.
-pub const OWNED_HOLD: u8 = 1;
+pub(crate) const OWNED_HOLD: u8 = 1;
 /// A pin.
-pub const OWNED_PIN: u8 = 2;
+pub(crate) const OWNED_PIN: u8 = 2;
 /// A lock or a wait for one.
-pub const OWNED_LOCK: u8 = 3;
+pub(crate) const OWNED_LOCK: u8 = 3;
 /// A shared-write lease.
 pub(crate) const OWNED_WRITER: u8 = 4;
 
@@ -338,7 +338,7 @@ pub fn reply(session: SessionId, sequence: u64) -> Key {
 }
 
 /// Whether a row with this key is put once at most and then deleted: a reply's sequence number never comes again.
-pub fn is_written_once(key: &[u8]) -> bool {
+pub(crate) fn is_written_once(key: &[u8]) -> bool {
     key.len() == 17 && key[0] == REPLY
 }
 

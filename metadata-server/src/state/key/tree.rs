@@ -29,7 +29,7 @@ pub fn link(inode: InodeId, parent: InodeId, name: &EntryName) -> Key {
 }
 
 /// Parent and name in a [`LINK`] key.
-pub fn parse_link(key: &[u8]) -> Option<(InodeId, EntryName)> {
+pub(crate) fn parse_link(key: &[u8]) -> Option<(InodeId, EntryName)> {
     let parent = u64::from_be_bytes(key.get(9..17)?.try_into().ok()?);
     Some((InodeId(parent), EntryName::new(key.get(17..)?).ok()?))
 }
@@ -104,7 +104,7 @@ fn owned(session: SessionId, kind: u8, id: &[u8]) -> Key {
 }
 
 /// What an [`OWNED`] key says: the kind, and the bytes behind it.
-pub fn parse_owned(key: &[u8]) -> Option<(u8, &[u8])> {
+pub(crate) fn parse_owned(key: &[u8]) -> Option<(u8, &[u8])> {
     Some((*key.get(9)?, key.get(10..)?))
 }
 

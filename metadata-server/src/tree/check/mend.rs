@@ -345,7 +345,7 @@ pub fn mend_objects(prep: &mut Prep<'_>, id: InodeId, seen: Option<FsckFile>, me
 
 /// Corrects counts that were found wrong at `seen`, once: whoever counted before that repair counts again. The
 /// recursive totals are computed anew.
-pub fn mend_counts(
+pub(crate) fn mend_counts(
     prep: &mut Prep<'_>,
     seen: Revision,
     inodes: i64,
@@ -370,7 +370,7 @@ pub fn mend_counts(
 }
 
 /// The file as its objects concern it; `None` for what has none.
-pub fn fsck_file(inode: &Inode) -> Option<FsckFile> {
+pub(crate) fn fsck_file(inode: &Inode) -> Option<FsckFile> {
     (inode.attr.kind == FileKind::File).then(|| FsckFile {
         pool: inode.pool,
         chunk_size: inode.chunk_size,

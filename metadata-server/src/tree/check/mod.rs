@@ -7,4 +7,6 @@ pub mod mend;
 
 pub(crate) use audit::Audit;
 pub(crate) use leader::fsck;
-pub use mend::{mend_counts, mend_objects};
+#[cfg(test)]
+pub(crate) use mend::mend_counts;
+pub use mend::mend_objects;

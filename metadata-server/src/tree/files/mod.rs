@@ -201,7 +201,7 @@ impl<'a> Prep<'a> {
     }
 
     /// Forgets replies that the client has seen.
-    pub fn forget_replies(&mut self, session: SessionId, finished: impl IntoIterator<Item = u64>) {
+    pub(crate) fn forget_replies(&mut self, session: SessionId, finished: impl IntoIterator<Item = u64>) {
         for old in finished {
             self.draft.delete(key::reply(session, old));
         }
@@ -226,13 +226,13 @@ impl<'a> Prep<'a> {
     }
 
     /// The inodes that the changes so far are about, directories of changed entries among them.
-    pub fn changed_inodes(&self) -> Vec<InodeId> {
+    pub(crate) fn changed_inodes(&self) -> Vec<InodeId> {
         let keys = self.draft.writes().keys().filter(|key| key.first() == Some(&key::INODE));
         keys.filter_map(|key| key::number_at(key, 1)).map(InodeId).collect()
     }
 
     /// Refuses what would make the state larger by more than `most` bytes.
-    pub fn check_room(&self, most: i64) -> Result<()> {
+    pub(crate) fn check_room(&self, most: i64) -> Result<()> {
         if self.draft.growth()? > most { Err(Errno::ENOSPC.into()) } else { Ok(()) }
     }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 impl Prep<'_> {
     /// Begins the generation: the first transaction of all. `raise` makes of a number one that was never used.
     /// Data servers in `lost` are forgotten.
-    pub fn begin_generation(
+    pub(crate) fn begin_generation(
         &mut self,
         number: u64,
         lost: &BTreeSet<DataServerId>,

@@ -25,6 +25,7 @@ mod tree;
 pub(crate) use commit::CommitRows;
 pub(crate) use leader::Znodes;
 pub(crate) use leader::calls::{read_znode, serve_change, serve_export};
+
 pub use leader::forwarded::Overrun;
 pub(crate) use leader::host::ZnodeHost;
 pub(crate) use log::EventLog;

@@ -37,7 +37,7 @@ fn take_body<B: DeserializeOwned>(frame: &mut Frame) -> Result<B, FrameError> {
 }
 
 /// Frames up to this size use the stream for small ones.
-pub const SMALL_FRAME_BYTES_MAX: usize = 64 << 10;
+pub(crate) const SMALL_FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// Calls in flight of one client; further calls wait.
 pub const CALLS_MAX: usize = 4096;
