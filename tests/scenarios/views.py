@@ -44,7 +44,7 @@ def flicker(done):
 
 
 def stores_outlast_preempted_chmods(a, b):
-    """About one chmod in a thousand is preempted as it wakes, while its state is still S."""
+    """Few chmods are preempted between raising the size and dropping the pages that this adds."""
     done, touches = multiprocessing.Event(), {str(number): multiprocessing.RawValue("q") for number in range(30)}
     with open(named_lock(b, b.name), "r+") as lock:
         view = a.parent / f".zabfs/fenced/{b.name}/{lock.read().strip()}/{b.name}"

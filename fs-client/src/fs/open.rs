@@ -69,9 +69,15 @@ impl ZabFs {
         opened: Opened,
     ) -> Result<Opened, Errno> {
         if opening.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY {
+            let waiting = async {
+                if opening.may_map() {
+                    self.outwait_extenders(node).await;
+                }
+                self.outwait_overtaken(node).await
+            };
             let is_safe = tokio::select! {
                 biased;
-                is_safe = self.outwait_overtaken(node) => is_safe,
+                is_safe = waiting => is_safe,
                 () = opening.caller.abandoned() => true,
             };
             if !is_safe && opening.may_map() {

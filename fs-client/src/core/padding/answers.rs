@@ -34,6 +34,8 @@ pub(crate) struct Untaken {
     pub(crate) size: u64,
     pub(crate) sizing: Sizing,
     pub(crate) sent: Duration,
+    /// The caller may raise the size, and then drop the pages between the old size and the new one.
+    extends: bool,
     number: u64,
 }
 
@@ -87,7 +89,8 @@ impl Answers {
         sizing: Sizing,
     ) -> Vec<Untaken> {
         self.count += 1;
-        let mut answer = Untaken { thread, node, size, sizing, sent: now, number: self.count };
+        let mut answer =
+            Untaken { thread, node, size, sizing, sent: now, extends: false, number: self.count };
         let key = answer.key();
         if key == unseen(node) {
             self.unpark(node);
@@ -95,12 +98,18 @@ impl Answers {
         // Parts of one asynchronous write, or unseen threads.
         if let Some(earlier) = self.untaken.get(&key) {
             answer.size = if answer.is_forced() { size.max(earlier.size) } else { size.min(earlier.size) };
+            answer.extends = earlier.extends;
             answer.sizing = if earlier.zeroes() && !sizing.zeroes() { earlier.sizing } else { sizing };
         }
         if self.untaken.insert(key, answer).is_some() {
             return Vec::new();
         }
         next_to_sweep(&self.untaken, &mut self.swept).iter().map(|key| self.untaken[key]).collect()
+    }
+
+    /// The forced answer that was just noted may [extend](Untaken::extends) the file.
+    pub(crate) fn note_extension(&mut self, thread: u32, node: u64) {
+        self.untaken.entry((thread, node, true)).and_modify(|answer| answer.extends = true);
     }
 
     /// A thread that makes a call has taken its earlier answers.
@@ -182,6 +191,11 @@ impl Answers {
         })
     }
 
+    /// Those that may drop pages which a mapping can reach already.
+    pub(crate) fn extenders(&self, node: u64) -> impl Iterator<Item = Untaken> {
+        self.of(node).chain(self.parked.get(&node).copied()).filter(|answer| answer.extends)
+    }
+
     /// Those that force all attributes.
     pub(crate) fn setters(&self, node: u64) -> impl Iterator<Item = Untaken> {
         self.of(node)
@@ -216,6 +230,21 @@ mod tests {
         assert_eq!(answers.forced_size(5), 20);
         [7, 0].into_iter().for_each(|thread| answers.note_call(thread));
         assert_eq!(answers.forced_size(5), 10, "any unseen thread may have called");
+    }
+
+    #[test]
+    fn an_extender_counts_until_it_has_woken() {
+        let mut answers = Answers::default();
+        for thread in [0, 7, 8] {
+            answers.note(NOW, thread, (5, 20), Sizing::Sets);
+        }
+        [0, 7].into_iter().for_each(|thread| answers.note_extension(thread, 5));
+        answers.note(NOW, 0, (5, 30), Sizing::Raises);
+        let threads = |answers: &Answers| Vec::from_iter(answers.extenders(5).map(|answer| answer.thread));
+        assert_eq!(threads(&answers), [0, 7]);
+        answers.note_call(7);
+        answers.note_lock(5, true);
+        assert_eq!(threads(&answers), [0; 0]);
     }
 
     #[test]
