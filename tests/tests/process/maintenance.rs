@@ -41,6 +41,7 @@ pub(crate) fn write_files(mnt: &Path, count: u64) -> anyhow::Result<()> {
     for number in 0..count {
         let path = mnt.join(format!("f{number}"));
         fs::write(&path, bytes(number, 400_000)).with_context(|| format!("write {}", path.display()))?;
+        fs::File::open(path)?.sync_all()?;
     }
     Ok(())
 }

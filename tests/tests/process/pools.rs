@@ -151,7 +151,9 @@ fn files_in(mnt: &Path, pool: &str) -> anyhow::Result<PathBuf> {
     fs::create_dir(&inside)?;
     choose_pool(&inside, pool)?;
     for number in 0..FILES {
-        fs::write(inside.join(format!("f{number}")), bytes(number, FILE_BYTES))?;
+        let path = inside.join(format!("f{number}"));
+        fs::write(&path, bytes(number, FILE_BYTES))?;
+        fs::File::open(path)?.sync_all()?;
     }
     Ok(inside)
 }

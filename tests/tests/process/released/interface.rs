@@ -20,6 +20,8 @@ pub(crate) const TESTS: &[Row] = &[
 fn interface(scene: &Scene) -> anyhow::Result<()> {
     let settings = Settings { metrics_port: Some(9100), zookeeper_port: Some(2181), ..settings() };
     let cluster = scene.cluster_with(&Options { data: 4, settings, ..Options::default() })?;
+    // As in the recorded cluster. The mounts' type depends on it.
+    cluster.configure("fuseblk", "off")?;
     let mut describe = Command::new(workspace().join("tests/released/interface/describe"));
     let today =
         programs::run(describe.arg(zabfs_binary()?).arg(cluster.layout().dir()), 4 * LIMIT)?.success()?;
