@@ -50,9 +50,9 @@ def stores_outlast_preempted_chmods(a, b):
         view = a.parent / f".zabfs/fenced/{b.name}/{lock.read().strip()}/{b.name}"
         for name in touches:
             (b / name).write_bytes(bytes(mmap.PAGESIZE))
-        loads = [(spin, done), (flicker, done), (flicker, done)]
-        loads += [(touch, view / name, done, count) for name, count in touches.items()]
-        others = [multiprocessing.Process(target=load[0], args=load[1:], daemon=True) for load in loads]
+        others = [multiprocessing.Process(target=load, args=(done,), daemon=True) for load in (spin, flicker, flicker)]
+        for name, count in touches.items():
+            others.append(multiprocessing.Process(target=touch, args=(view / name, done, count), daemon=True))
         for process in others:
             process.start()
         try:
