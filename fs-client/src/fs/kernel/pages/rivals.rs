@@ -10,7 +10,7 @@
 //! | OPEN for reading | those that were overtaken before |
 //!
 //! Since 2026, a caller that raises the size with SETATTR or FALLOCATE afterwards drops the pages that it has added. So in any
-//! file, whoever may map it for writing waits for such a caller: at OPEN, and wherever it learns the size.
+//! file, whoever may map it for writing waits for such a caller: at OPEN, in `stat`, and with a lock.
 
 use super::FilePages;
 use crate::core::padding::{Sizing, Untaken};
