@@ -529,6 +529,14 @@ impl simulation::Kernel for Notifier {
         self.0.inode(node).map(|inode| inode.retrieve(range)).unwrap_or_default()
     }
 
+    fn raise_size(&self, node: u64, size: u64) {
+        if let Some(inode) = self.0.inode(node).filter(|inode| inode.stat.get().size < size) {
+            self.0.invalidate_attributes(node);
+            inode.stat.update(|stat| Stat { size, ..stat });
+            self.0.notified(Known::Yes, || format!("raise the size of {node} to {size}"));
+        }
+    }
+
     fn correct_size(
         &self,
         node: u64,

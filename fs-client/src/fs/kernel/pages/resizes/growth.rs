@@ -24,8 +24,6 @@ pub(in crate::fs) struct Growth<'a> {
     thread: u32,
     sizing: Cell<Sizing>,
     is_append: bool,
-    /// Its caller drops the pages that it adds to the file.
-    drops_added: bool,
 }
 
 impl ZabFs {
@@ -51,9 +49,7 @@ impl ZabFs {
         let is_append =
             matches!(operation, Operation::Write(write) if write.flags as i32 & libc::O_APPEND != 0);
         let (end, thread) = (offset.saturating_add(length), request.pid);
-        let (sizing, drops_added) =
-            (Cell::new(Sizing::Raises), matches!(operation, Operation::Fallocate { .. }));
-        let growth = Growth { fs: self, node, end, thread, sizing, is_append, drops_added };
+        let growth = Growth { fs: self, node, end, thread, sizing: Cell::new(Sizing::Raises), is_append };
         growth.note();
         Some(growth)
     }
@@ -86,7 +82,6 @@ impl ZabFs {
             thread,
             sizing: Cell::new(Sizing::Sets),
             is_append: false,
-            drops_added: true,
         };
         let node = self.pages.get(attr.inode);
         // A truncation has been admitted.
@@ -220,12 +215,7 @@ impl Drop for Growth<'_> {
         let is_corrected = || self.fs.bounds(self.node).is_some_and(|given| given.size_max < self.end);
         note_race(Race::CorrectionDuringGrowth, is_corrected);
         self.note();
-        let extends = self.drops_added && self.fs.falls_short(self.node, self.end);
         self.fs.note_answer(self.thread, (self.node, self.end), self.sizing.get());
-        if extends {
-            let thread = if self.fs.kernel.callers().sees_threads(self.thread) { self.thread } else { 0 };
-            self.fs.sizes().answers.note_extension(thread, self.node);
-        }
         let inode = self.fs.inode(self.node);
         if self.fs.is_unseen_user(self.thread, inode)
             && let Some(node) = self.fs.pages.find(inode).filter(|node| node.is_guarded())
