@@ -6,7 +6,7 @@ use crate::coordination::LockReport;
 use crate::map::ClusterMap;
 use crate::meta::LockResource;
 use crate::metrics::{OperationStats, Operations};
-use crate::{InodeId, MapEpoch, SessionId, Timestamp};
+use crate::{InodeId, MapEpoch, PgId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,6 +75,8 @@ pub enum Request {
     /// The status of any metadata server, with the codes of its warnings →
     /// [`Reply::Status`]
     Status,
+    /// Whether all of a group's replicas are declared lost. Since [`LOST_GROUPS`](crate::version::LOST_GROUPS) → [`Reply::IsLost`]
+    IsLost(PgId),
 }
 
 /// A successful answer.
@@ -94,6 +96,7 @@ pub enum Reply {
     /// `None` before the server has measured it.
     StateSize(Option<StateSize>),
     Status(Box<crate::meta::ClusterStatus>, crate::diagnosis::Codes),
+    IsLost(bool),
 }
 
 /// The space of one metadata server's state.

@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 pub const OLDEST: u16 = 26;
 /// The newest.
 pub const NEWEST: u16 = 27;
+/// From this version on, the leader tells which placement groups are lost.
+pub const LOST_GROUPS: u16 = 27;
 
 /// Refuses a cluster that a leader of the release before has not raised to [`OLDEST`].
 ///

@@ -22,6 +22,8 @@ const RETRY_MAX: Duration = Duration::from_millis(200);
 const LOG_EVERY: Duration = Duration::from_secs(10);
 /// From then on its bytes are sent so often, or when the map changes.
 const RETRY_BYTES: Duration = Duration::from_secs(2);
+/// An operation whose group has no primary asks this often whether that is lost.
+const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Data servers get so long to free the space of a file that was emptied.
 const FREEING_TIME: Duration = Duration::from_secs(10);
 
@@ -118,7 +120,19 @@ impl DataClient {
                 (None, Target::Group(extent)) if was_split(&self.map.current(), *extent) => {
                     return Err(DataFailure::Scattered);
                 }
-                (None, _) => Verdict::WaitForMap("its group has no primary".to_owned()),
+                (None, _) => {
+                    let pg = only_group(&self.map.current(), target);
+                    if let Some(pg) = pg.filter(|_| patience.should_ask()) {
+                        tokio::select! {
+                            biased;
+                            _ = changes.changed() => continue,
+                            is_lost = self.meta.is_group_lost(pg) => if is_lost {
+                                return Err(DataFailure::GroupLost(pg));
+                            },
+                        }
+                    }
+                    Verdict::WaitForMap("its group has no primary".to_owned())
+                }
             };
             retry.get_or_insert_with(|| self.meta.data_progress.note_retry());
             let (pause, why) = match verdict {
@@ -229,6 +243,14 @@ fn route(map: &ClusterMap, target: &Target) -> Option<Route> {
     }
 }
 
+fn only_group(map: &ClusterMap, target: &Target) -> Option<PgId> {
+    match target {
+        Target::Object(object) => Some(map.locate(*object)?.0),
+        Target::Group(extent) => Some(extent.pg),
+        Target::GroupsOnce(_) => None,
+    }
+}
+
 /// The group holds less by now: who asked for it has to ask for what was split off, too.
 fn was_split(map: &ClusterMap, extent: Extent) -> bool {
     map.pgs.get(&extent.pg).is_some_and(|config| config.pg_num != extent.pg_num)
@@ -284,11 +306,22 @@ fn group_of(request: &DataRequest, pg_num: u32) -> Option<(PgId, MapEpoch)> {
 struct Patience {
     since: Instant,
     complained: Duration,
+    asked: Duration,
 }
 
 impl Patience {
     fn new() -> Self {
-        Self { since: Instant::now(), complained: Duration::ZERO }
+        Self { since: Instant::now(), complained: Duration::ZERO, asked: Duration::ZERO }
+    }
+
+    /// Whether it is time to ask the leader about the group again.
+    fn should_ask(&mut self) -> bool {
+        let waited = self.since.elapsed();
+        let is_due = waited >= self.asked + ASK_EVERY;
+        if is_due {
+            self.asked = waited;
+        }
+        is_due
     }
 
     fn is_long(&self) -> bool {

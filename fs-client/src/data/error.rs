@@ -1,6 +1,6 @@
 //! Why a data operation did not do what it should.
 
-use protocol::Errno;
+use protocol::{Errno, PgId};
 
 /// What is left after everything that can be retried was retried.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,6 +20,9 @@ pub enum DataFailure {
     /// What this mount had written and not synced is gone: all replicas lost their power or are corrupt.
     #[error("unsynced writes are gone: all replicas had lost their power or were corrupt")]
     LostWrites,
+    /// An administrator has declared all replicas of its group lost.
+    #[error("all replicas of placement group {0} are declared lost; see 'zabfs data salvage'")]
+    GroupLost(PgId),
     /// The certificate does not allow it.
     #[error("the certificate does not allow this operation: {0}")]
     Refused(String),
@@ -37,7 +40,10 @@ impl From<DataFailure> for Errno {
             DataFailure::Full => Errno::ENOSPC,
             DataFailure::Refused(_) => Errno::EACCES,
             DataFailure::Stale | DataFailure::SessionLost | DataFailure::Scattered => Errno::EIO,
-            DataFailure::Corrupt(_) | DataFailure::LostWrites | DataFailure::Rejected(_) => {
+            DataFailure::Corrupt(_)
+            | DataFailure::LostWrites
+            | DataFailure::GroupLost(_)
+            | DataFailure::Rejected(_) => {
                 tracing::error!("a program gets EIO: {failure}");
                 Errno::EIO
             }

@@ -398,7 +398,7 @@ impl DataClient {
         };
         let request = DataRequest::Sync { written: self.written(&pgs), pgs: pgs.clone() };
         let mut result = self.execute(generation, target, &request, Bytes::new()).await.map(|_| pgs.clone());
-        if result == Err(DataFailure::Scattered) {
+        if matches!(result, Err(DataFailure::Scattered | DataFailure::GroupLost(_))) {
             result = self.sync_each(generation, &pgs).await;
         }
         if result == Err(DataFailure::LostWrites) {
@@ -412,17 +412,23 @@ impl DataClient {
     }
 
     async fn sync_each(&self, generation: u64, pgs: &[Extent]) -> Result<Vec<Extent>, DataFailure> {
-        let mut synced = Vec::new();
+        let (mut synced, mut lost) = (Vec::new(), None);
         for pg in pgs {
             let request = DataRequest::Sync { pgs: vec![*pg], written: self.written(&[*pg]) };
             let target = attempt::Target::Group(*pg);
             match self.execute(generation, target, &request, Bytes::new()).await {
                 Ok(_) => synced.push(*pg),
                 Err(DataFailure::Scattered) => {}
+                Err(failure @ DataFailure::GroupLost(_)) => {
+                    // Said once, or no later sync of everything could succeed.
+                    let had_writes = self.unsynced.borrow_mut().remove(pg).is_some();
+                    self.losses.update(|losses| losses + u64::from(had_writes));
+                    lost = Some(failure);
+                }
                 Err(failure) => return Err(failure),
             }
         }
-        Ok(synced)
+        lost.map_or(Ok(synced), Err)
     }
 
     fn by_primary(&self, groups: &BTreeSet<Extent>) -> BTreeMap<Option<DataServerId>, Vec<Extent>> {

@@ -1,12 +1,14 @@
 //! Tells the leader of data servers that this client cannot reach, until it can again. Others become primaries meanwhile.
+//! Asks it whether a group without a primary is worth waiting for.
 
 use super::MetaClient;
 use futures_util::future::{join_all, select_ok};
-use protocol::DataServerId;
-use protocol::call::Request;
+use protocol::call::{Reply, Request};
 use protocol::health::Report;
 use protocol::identity::Role;
 use protocol::transport::Expect;
+use protocol::version::LOST_GROUPS;
+use protocol::{DataServerId, PgId, monitor};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -30,6 +32,17 @@ pub(super) async fn watch(client: Rc<MetaClient>) {
             .into_iter()
             .flatten()
             .collect();
+    }
+}
+
+impl MetaClient {
+    /// Whether the leader says that all of a group's replicas are declared lost.
+    pub(crate) async fn is_group_lost(&self, pg: PgId) -> bool {
+        let link = self.attachment.borrow().as_ref().map(|attachment| attachment.link.clone());
+        let Some(link) = link.filter(|link| link.version() >= LOST_GROUPS) else { return false };
+        let answer =
+            timeout(TIMEOUT, link.call(&Request::Monitor(monitor::Request::IsLost(pg)).into())).await;
+        matches!(answer, Ok(Ok(Ok(Reply::Monitor(monitor::Reply::IsLost(true))))))
     }
 }
 

@@ -297,6 +297,7 @@ impl Rights {
             monitor::Request::Clock => row(Anyone, Reads, Unrestricted),
             monitor::Request::Report(_)
             | monitor::Request::SuggestWriteThrough
+            | monitor::Request::IsLost(_)
             | monitor::Request::StateSize => row(Clients, Reads, Unrestricted),
             monitor::Request::Status => row(Anyone, Reads, Guarded),
             monitor::Request::Versions => row(Clients, Reads, Guarded),

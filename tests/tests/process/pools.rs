@@ -6,10 +6,14 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use cluster_tests::harness::{Cluster, Options, Server, Signal, Target, wait_until};
+use cluster_tests::programs;
 use cluster_tests::workload::bytes;
 
 use crate::Row;
@@ -123,9 +127,21 @@ fn changes_under_load(scene: &Scene) -> anyhow::Result<()> {
 }
 
 fn lost(scene: &Scene) -> anyhow::Result<()> {
-    let (cluster, mnt) = scene.mounted()?;
+    let cluster = scene.cluster()?;
+    let rescue = scene.dir().join("rescue");
+    let mnt = scene.mount_with(&cluster, "mnt", &format!("rescue_dir={}", rescue.display()))?;
     order(&cluster, "create one --size 1 --min-size 1 --pg-num 8 --inline-limit 4K")?;
     let inside = files_in(&mnt, "one")?;
+    // These are on their way when the disk dies.
+    cluster.kill(&Target::Server(Server::data(1)), Signal::STOP)?;
+    let (directory, (sender, copied)) = (inside.clone(), mpsc::channel());
+    thread::spawn(move || {
+        let write = |number| fs::write(directory.join(format!("late{number}")), bytes(number, FILE_BYTES));
+        _ = sender.send((0..FILES).try_for_each(write).and_then(|()| fs::File::open(&directory)?.sync_all()));
+    });
+    cluster.wait_status("groups that are down", HEAL_LIMIT, |status| {
+        status.groups.keys().any(|state| state.contains("down")).then_some(()).ok_or("none is".to_owned())
+    })?;
     cluster.kill(&Target::Server(Server::data(1)), Signal::KILL)?;
     fs::remove_dir_all(cluster.layout().server(&Server::data(1).name()).join("store"))?;
     let words = ["data", "lost", "1", "--yes-i-accept-data-loss"];
@@ -133,6 +149,12 @@ fn lost(scene: &Scene) -> anyhow::Result<()> {
         let said = zabfs(&cluster, &words, HEAL_LIMIT).and_then(|output| output.success());
         said.map(drop).map_err(|error| format!("{error:#}"))
     })?;
+    ensure!(copied.recv_timeout(HEAL_LIMIT)?.is_err(), "files were copied into lost groups");
+    let reader = scene.mount(&cluster, "reader")?;
+    let failed = (0..FILES).find_map(|number| fs::read(reader.join(format!("inside/f{number}"))).err());
+    ensure!(failed.as_ref().and_then(io::Error::raw_os_error) == Some(libc::EIO), "reads gave {failed:?}");
+    // A mount stops if it had staged such a file.
+    programs::run(Command::new(programs::zabfs_binary()?).arg("resume").arg(&mnt), HEAL_LIMIT)?.success()?;
     fs::remove_dir_all(&inside)?;
     wait_until("the pool to be empty", HEAL_LIMIT, || {
         order(&cluster, "remove one").map(drop).map_err(|error| format!("{error:#}"))

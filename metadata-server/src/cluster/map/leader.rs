@@ -89,6 +89,11 @@ pub(crate) fn order_salvage(cx: &mut Context<'_>, nonce: u128, or_empty: bool) -
     cx.change_and_note(|txn| salvage(txn, nonce, or_empty, &reports), event, salvaged)
 }
 
+/// Whether nobody will answer for a group unless it is salvaged.
+pub(crate) fn is_lost(cx: &Context<'_>, pg: protocol::PgId) -> bool {
+    cx.servers.is_lost(cx.replica, cx.now.ms, pg)
+}
+
 pub(crate) fn order_full_ratios(cx: &mut Context<'_>, ratios: FullRatios) -> Flow {
     tracing::info!("an administrator changes when data servers are full: {ratios:?}");
     cx.change(|txn| set_full_ratios(txn, ratios), done)

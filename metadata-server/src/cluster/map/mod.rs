@@ -21,8 +21,8 @@ mod stand_in;
 pub(crate) use absence::{forget_absences, forget_absences_in, reinstate};
 pub(crate) use fence::{fence_session, finish_map, map_epoch, raise_fence};
 pub(crate) use leader::{
-    order_full_ratios, order_loss, order_removal, order_salvage, publish_map, scrub_status, subscribe,
-    take_out_overdue,
+    is_lost, order_full_ratios, order_loss, order_removal, order_salvage, publish_map, scrub_status,
+    subscribe, take_out_overdue,
 };
 pub use lost::{declare_lost, salvage};
 pub use prep::{PgUpdate, Registration};

@@ -204,6 +204,7 @@ impl<D: Disk, T> Turn<'_, D, T> {
             Request::ZooKeeper => {
                 Reply::ZooKeeper(self.in_tree(|all, cx| all.znodes.zookeeper_overview(cx))?)
             }
+            Request::IsLost(pg) => Reply::IsLost(self.in_cluster(|_, cx| cluster::map::is_lost(cx, pg))),
             Request::Snapshots => Reply::Snapshots(self.in_tree(|_, cx| read::snapshot_overview(cx))?),
             Request::Maintain { host, on } => {
                 let done = |()| cluster::Step::Answer(call::Reply::Monitor(Reply::Done));
