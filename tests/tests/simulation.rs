@@ -247,8 +247,8 @@ fn mounts_that_meet_rare_races_keep_every_promise() {
     for (race, first) in [
         (Race::CorrectionDuringGrowth, 0),
         (Race::DisjointInlineWrite, 5),
-        (Race::FillDuringResize, 50),
-        (Race::ReaderBlockedWithoutFill, 6),
+        (Race::FillDuringResize, 5),
+        (Race::ReaderBlockedWithoutFill, 1),
         (Race::LookupAfterLastRetry, 3),
     ] {
         search(&OVERLOADED, first, &format!("{race:?}"), |counts| counts.races.contains(&race));
@@ -259,11 +259,11 @@ fn mounts_that_meet_rare_races_keep_every_promise() {
 #[test]
 fn races_of_starved_callers_break_no_invariant() {
     for (race, invariant, first) in [
-        (Race::CallerOutlastsGracePeriod, "MappingsKeepTheirBytes", 0),
+        (Race::CallerOutlastsGracePeriod, "MappingsKeepTheirBytes", 41),
         (Race::OutgrownUnseenStat, "MappingsKeepTheirBytes", 0),
         (Race::RivalInView, "MappingsKeepTheirBytes", 0),
-        (Race::ReadYieldsAgain, "ReadsEndWithTheFile", 9_100_167),
-        (Race::ModeBesideUntakenSize, "AccessFollowsModes", 15),
+        (Race::ReadYieldsAgain, "ReadsEndWithTheFile", 49),
+        (Race::ModeBesideUntakenSize, "AccessFollowsModes", 6),
     ] {
         let has_both = |counts: &Counts| counts.races.contains(&race) && is_at_stake(counts, invariant);
         search(&OVERLOADED, first, &format!("{race:?} and {invariant}"), has_both);

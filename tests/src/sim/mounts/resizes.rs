@@ -27,6 +27,8 @@ const WRITES_MAX: u64 = 48;
 #[derive(Clone, Copy)]
 enum Part {
     Resizer,
+    /// One on each mount empties the file, and appends to it.
+    Emptier,
     Reader,
     Appender,
     Overwriter,
@@ -48,8 +50,9 @@ struct Log {
     pause_ms: u64,
     /// The mount cannot see some of those who change the size.
     has_unseen: Cell<bool>,
-    /// Another mount cuts the file while the reader's has `write_through`, so a read may have to be repeated (CACHING.md).
-    is_cut_beside_cached_writes: Cell<bool>,
+    /// Another mount cuts the file while the reader's resizes it or has `write_through`, so a read may have to be repeated
+    /// (CACHING.md).
+    is_cut_beside_resizes: Cell<bool>,
 }
 
 impl World {
@@ -63,7 +66,7 @@ impl World {
             is_finished: Cell::new(false),
             pause_ms: 2 * self.network.weather.delay_max_ms + self.shape.sync_max_ms + 1,
             has_unseen: Cell::new(false),
-            is_cut_beside_cached_writes: Cell::new(false),
+            is_cut_beside_resizes: Cell::new(false),
         });
         let made = log.clone();
         self.run_program(ids[0], async move |Process { kernel, caller, .. }| {
@@ -97,9 +100,15 @@ impl World {
         }
         self.step_mount(ids[1])?;
         let resizing = ids[usize::from(env.chance(250))];
-        log.is_cut_beside_cached_writes.set(writes_through && resizing != ids[1]);
-        self.host(resizing).spawn(|process| take_part(place(process), log.clone(), Part::Resizer));
-        self.step_mount(resizing)?;
+        let resizers = match resizing != ids[1] && env.chance(300) {
+            true => vec![(ids[1], Part::Emptier), (resizing, Part::Emptier)],
+            false => vec![(resizing, Part::Resizer)],
+        };
+        log.is_cut_beside_resizes.set(writes_through && resizing != ids[1] || resizers.len() > 1);
+        for (id, part) in resizers {
+            self.host(id).spawn(|process| take_part(place(process), log.clone(), part));
+            self.step_mount(id)?;
+        }
         self.wait_for_idle_mounts()?;
         self.host(ids[1]).set_overloaded(false);
         self.host(ids[1]).set_write_through(false);
@@ -112,13 +121,14 @@ async fn take_part(process: Process, log: Rc<Log>, part: Part) {
     let losses = status.losses();
     let flags = match part {
         Part::Resizer | Part::Overwriter => libc::O_RDWR,
-        Part::Appender => libc::O_RDWR | libc::O_APPEND,
+        Part::Appender | Part::Emptier => libc::O_RDWR | libc::O_APPEND,
         _ => libc::O_RDONLY,
     };
     let work = async {
         let file = kernel.open(*caller, &log.path, flags).await?;
         let result = match part {
             Part::Resizer => log.resize(&process, &file).await,
+            Part::Emptier => log.empty(&process, &file).await,
             Part::Reader => log.follow(&process, &file).await,
             Part::Appender => log.write(&process, &file, None).await,
             Part::Overwriter => log.write(&process, &file, Some(0)).await,
@@ -162,6 +172,18 @@ impl Log {
             size = next;
             self.settled.update(|index| index + 1);
             process.sleep(env.below(env.pick(&[1, self.pause_ms, REST_MS_MAX]))).await;
+        }
+        kernel.fsync(*caller, file).await
+    }
+
+    async fn empty(&self, process: &Process, file: &File) -> Result<(), Errno> {
+        let Process { env, kernel, caller, .. } = process;
+        let until = env.time.get() + RESIZING_MS_MAX;
+        self.sizes.borrow_mut().push(0);
+        for _ in (0..RESIZES / 2).take_while(|_| env.time.get() < until) {
+            kernel.ftruncate(*caller, file, 0).await?;
+            write_words(process, file, None, WORDS_MAX / 2).await?;
+            process.sleep(env.below(4 * self.pause_ms)).await;
         }
         kernel.fsync(*caller, file).await
     }
@@ -229,7 +251,7 @@ impl Log {
         while !self.is_finished.get() {
             let settled = self.settled.get();
             let words = match kernel.pread(*caller, file, 0, (WORDS_MAX + WRITES_MAX) * WORD).await {
-                Err(Errno::EINTR) if self.has_unseen.get() || self.is_cut_beside_cached_writes.get() => {
+                Err(Errno::EINTR) if self.has_unseen.get() || self.is_cut_beside_resizes.get() => {
                     continue;
                 }
                 bytes => words_of(&bytes?),

@@ -352,7 +352,12 @@ impl ZabFs {
                 backoff.wait().await;
             }
         }
-        Err(if is_patient { Errno::EAGAIN } else { Errno::EIO })
+        Err(match asker {
+            // A truncation may have begun whose request has not arrived.
+            Asker::Read => node.openers.refusal(),
+            _ if is_patient => Errno::EAGAIN,
+            _ => Errno::EIO,
+        })
     }
 
     /// A recall's invalidation may be held up by a fill, and leave the page in which another mount has cut the file.

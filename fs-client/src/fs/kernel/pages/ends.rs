@@ -124,7 +124,8 @@ impl ZabFs {
             }
             let believed = self.lower_size(request, node, end, round).await;
             if believed.is_none() && self.reads_pages(handle) && !self.kernel.callers().sees(request.pid) {
-                break;
+                tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of returning zeros");
+                return Err(Errno::EIO);
             }
             // A file that cannot be reached has no descriptor in the reader: it is a mapping's page, where zeros follow the end.
             if believed.is_none() || !may_exceed(end) {
@@ -135,7 +136,7 @@ impl ZabFs {
             let _ = timeout(patience(round), self.pages.truncations.wait(id, request.pid)).await;
             self.outwait_forced(node).await;
         }
-        tracing::warn!(inode = %node.inode, "the kernel keeps an old size; a read fails instead of returning zeros");
-        Err(Errno::EIO)
+        // The kernel takes no size from the start of a truncation, whose caller may be starved before it sends the request.
+        Err(node.openers.refusal())
     }
 }
