@@ -158,6 +158,14 @@ impl Inode {
         self.expires.set(Duration::ZERO);
     }
 
+    /// Zeroes these bytes in the pages that are cached.
+    pub(super) fn zero(&self, bytes: Range<u64>) {
+        for (number, page) in self.pages.borrow().iter() {
+            let within = |offset: u64| offset.saturating_sub(number * PAGE).min(PAGE) as usize;
+            page.borrow_mut()[within(bytes.start)..within(bytes.end)].fill(0);
+        }
+    }
+
     /// `invalidate_inode_pages2_range`: waits for a page that is being read.
     pub(super) async fn drop_pages(&self, bytes: Range<u64>) {
         let is_meant = |page: u64| page * PAGE < bytes.end && bytes.start < (page + 1) * PAGE;
