@@ -185,7 +185,7 @@ fn only_callers_reads_the_proc_of_other_processes() {
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
-/// `version.rs` has the two numbers of the window. Any other is of a release that no longer connects, or skips its rules.
+/// `version.rs` has the two numbers of the window, and names for what the newest adds. Any other is of a release that no longer connects, or skips its rules.
 #[test]
 fn no_code_depends_on_a_protocol_outside_the_window() {
     let mut found = Vec::new();
@@ -195,7 +195,8 @@ fn no_code_depends_on_a_protocol_outside_the_window() {
         for (number, line) in production_lines(&path, &text) {
             let is_third = is_table
                 && line.contains(": u16 = ")
-                && !["OLDEST", "NEWEST"].iter().any(|name| line.contains(name));
+                && !line.contains("OLDEST")
+                && !line.ends_with(&format!(" = {};", protocol::version::NEWEST));
             if is_third || compares_with_old_protocol(line) {
                 found.push(format!("{}:{number}: {line}", shown(&path)));
             }

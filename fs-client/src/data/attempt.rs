@@ -4,6 +4,7 @@ use super::servers::ServerKey;
 use super::write_data::Payload;
 use super::{DataClient, DataFailure};
 use crate::backoff::Backoff;
+use crate::meta::is_group_lost;
 use crate::watch;
 use bytes::Bytes;
 use protocol::data::{DataError, DataReply, DataRequest, DataResponse};
@@ -126,7 +127,7 @@ impl DataClient {
                         tokio::select! {
                             biased;
                             _ = changes.changed() => continue,
-                            is_lost = self.meta.is_group_lost(pg) => if is_lost {
+                            is_lost = is_group_lost(&self.meta, pg) => if is_lost {
                                 return Err(DataFailure::GroupLost(pg));
                             },
                         }

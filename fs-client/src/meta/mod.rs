@@ -92,6 +92,7 @@ use protocol::transport::Endpoint;
 use protocol::transport::rpc::RpcError;
 use protocol::{Errno, InodeId, MapEpoch, SessionId, Timestamp};
 use queued::Queue;
+pub(crate) use reachability::is_group_lost;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -35,15 +35,12 @@ pub(super) async fn watch(client: Rc<MetaClient>) {
     }
 }
 
-impl MetaClient {
-    /// Whether the leader says that all of a group's replicas are declared lost.
-    pub(crate) async fn is_group_lost(&self, pg: PgId) -> bool {
-        let link = self.attachment.borrow().as_ref().map(|attachment| attachment.link.clone());
-        let Some(link) = link.filter(|link| link.version() >= LOST_GROUPS) else { return false };
-        let answer =
-            timeout(TIMEOUT, link.call(&Request::Monitor(monitor::Request::IsLost(pg)).into())).await;
-        matches!(answer, Ok(Ok(Ok(Reply::Monitor(monitor::Reply::IsLost(true))))))
-    }
+/// Whether the leader says that all of a group's replicas are declared lost.
+pub(crate) async fn is_group_lost(client: &MetaClient, pg: PgId) -> bool {
+    let link = client.attachment.borrow().as_ref().map(|attachment| attachment.link.clone());
+    let Some(link) = link.filter(|link| link.version() >= LOST_GROUPS) else { return false };
+    let answer = timeout(TIMEOUT, link.call(&Request::Monitor(monitor::Request::IsLost(pg)).into())).await;
+    matches!(answer, Ok(Ok(Ok(Reply::Monitor(monitor::Reply::IsLost(true))))))
 }
 
 async fn greet(client: &MetaClient, server: DataServerId, address: SocketAddr) -> Result<(), ()> {

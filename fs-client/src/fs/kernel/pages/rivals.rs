@@ -57,6 +57,16 @@ impl ZabFs {
         let _ = timeout(PROOF_TIMEOUT, self.outwait_unseen(&node, rivals)).await;
     }
 
+    /// Returns when no earlier caller will drop pages that it has added, or the file cannot be reached.
+    pub(in crate::fs) async fn outwait_extenders(self: &Rc<Self>, id: u64) {
+        let extenders: Vec<_> = self.known_sizes().answers.extenders(id).collect();
+        if !extenders.is_empty() {
+            let node = self.pages.get(self.inode(id));
+            Box::pin(self.outwait_seen(&node, &extenders)).await;
+            Box::pin(self.outwait_unseen(&node, &extenders)).await;
+        }
+    }
+
     /// Returns when the visible callers have woken that force a size, and those that are rivals of this one.
     pub(in crate::fs) async fn outwait_takers(self: &Rc<Self>, id: u64, size: Option<u64>) {
         let node = self.pages.get(self.inode(id));

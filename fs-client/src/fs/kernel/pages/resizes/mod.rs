@@ -3,7 +3,6 @@
 //! The kernel takes no size during such a call. In this phase it waits for no page, so a correction can wait for it without a
 //! limit. Giving up would fail a read, or kill a program that maps the file.
 
-mod extenders;
 mod growth;
 mod truncations;
 
