@@ -100,10 +100,11 @@ def test_a_restore_undoes_a_punch_that_ran_out_of_space():
 
 
 def test_a_copy_onto_a_file_waits_for_the_space_of_its_old_contents():
-    limit(18, 20)
     configure("erasure=4+2 cold_after=0")
     store("file", 32)
     at_rest(32 * MIB)
+    # Only now: until they are converted, the file's replicas may not fit.
+    limit(18, 20)
     write_until_full("filler")
     shell("head -c 3M /dev/urandom > local/file; cp local/file a/file; sync a/file", HERE)
     verify()

@@ -60,10 +60,11 @@ echo repaired > tests/repaired
 release 1 ''
 commit
 release 1 ooooooooo --table
-release 0 pppoooooo systemd
+release 0 popoooooo systemd
 ran 1
+release 0 pppoopooo kubernetes
 release 0 ppppppppp
-ran 5
+ran 4
 [ "$(passed_tests_file)" = "$earlier" ]
 release 0 ppppppppp
 ran 0

@@ -62,7 +62,16 @@ fn two_machines(scene: &Scene) -> anyhow::Result<()> {
 /// Opens a file for reads that see each write whole. Under `cache=full` only direct reads do: in the page cache, each
 /// page is old or new by itself.
 fn open_for_atomic_reads(scene: &Scene, path: &Path) -> std::io::Result<File> {
-    OpenOptions::new().read(true).custom_flags(if scene.defers() { libc::O_DIRECT } else { 0 }).open(path)
+    let is_cached = scene.defers() || scene.is_contained();
+    OpenOptions::new().read(true).custom_flags(if is_cached { libc::O_DIRECT } else { 0 }).open(path)
+}
+
+/// The same for writes. Where the kernel loses io_uring's positions, unseen callers get the page cache (LIMITS.md).
+fn open_for_atomic_writes(scene: &Scene, path: &Path) -> std::io::Result<File> {
+    OpenOptions::new()
+        .write(true)
+        .custom_flags(if scene.is_contained() { libc::O_DIRECT } else { 0 })
+        .open(path)
 }
 
 /// Both mounts write and read at the same time; each call is one request of the kernel's.
@@ -75,11 +84,13 @@ fn whole_writes(scene: &Scene) -> anyhow::Result<()> {
     std::thread::scope(|scope| {
         let mut running = Vec::new();
         for (number, mount) in mounts.iter().enumerate() {
-            running.push(scope.spawn(move || write_over_border(&mount.join("border"), number as u8, until)));
+            running.push(
+                scope.spawn(move || write_over_border(scene, &mount.join("border"), number as u8, until)),
+            );
             running.push(scope.spawn(move || read_over_border(scene, &mount.join("border"), until)));
             running.push(scope.spawn(move || read_end(scene, &mount.join("end"), until)));
         }
-        running.push(scope.spawn(|| write_over_end(&mounts[0].join("end"), until)));
+        running.push(scope.spawn(|| write_over_end(scene, &mounts[0].join("end"), until)));
         for thread in running {
             thread.join().map_err(|_| anyhow::anyhow!("a thread panicked"))??;
         }
@@ -87,8 +98,8 @@ fn whole_writes(scene: &Scene) -> anyhow::Result<()> {
     })
 }
 
-fn write_over_border(path: &Path, number: u8, until: Instant) -> anyhow::Result<()> {
-    let file = OpenOptions::new().write(true).open(path)?;
+fn write_over_border(scene: &Scene, path: &Path, number: u8, until: Instant) -> anyhow::Result<()> {
+    let file = open_for_atomic_writes(scene, path)?;
     let mut calls = 0;
     while Instant::now() < until || calls <= CALLS_MIN {
         calls += 1;
@@ -112,8 +123,8 @@ fn read_over_border(scene: &Scene, path: &Path, until: Instant) -> anyhow::Resul
 }
 
 /// Each write covers the last 1,000 bytes and adds as many.
-fn write_over_end(path: &Path, until: Instant) -> anyhow::Result<()> {
-    let file = OpenOptions::new().write(true).open(path)?;
+fn write_over_end(scene: &Scene, path: &Path, until: Instant) -> anyhow::Result<()> {
+    let file = open_for_atomic_writes(scene, path)?;
     let (mut end, mut calls) = (file.metadata()?.len(), 0);
     while Instant::now() < until || calls <= CALLS_MIN {
         calls += 1;
