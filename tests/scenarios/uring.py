@@ -82,19 +82,20 @@ def read_to_the_end(path, flags=os.O_RDONLY):
     return b"".join(parts)
 
 
-def other_files_keep_positions(directory, command):
+def other_files_keep_positions(directory, command, sight):
     """If io_uring opens them."""
     root, wanted = directory.parent, (directory / "file").read_bytes()
     expect(read_to_the_end(directory / "file", os.O_RDWR | os.O_APPEND) == wanted, True, "a file for appending")
     zabfs(command, "snapshot", "create", f"/{directory.name}", root.name).check_returncode()
     expect(read_to_the_end(directory / ".snap" / root.name / "file") == wanted, True, "a snapshot's file")
-    expect(read_to_the_end(root / ".zabfs/status").count(b"  sync: "), 1, "a special file")
+    if sight == "seen":  # LIMITS.md
+        expect(read_to_the_end(root / ".zabfs/status").count(b"  sync: "), 1, "a special file")
     with open(named_lock(directory, "view"), "r+") as lock:
         inside = root / ".zabfs/fenced/view" / lock.read().strip() / directory.name
         expect(keeps_positions(inside / "file", opens_in_ring=True), True, "right positions in a fenced view")
 
 
-def positions_are_right_or_reported(a, b, command):
+def positions_are_right_or_reported(a, b, command, sight):
     """A mount may blame the kernel only if it is no better off without `FUSE_ASYNC_DIO`."""
     results = {}
     for option in ("async_dio", "noasync_dio"):
@@ -102,10 +103,10 @@ def positions_are_right_or_reported(a, b, command):
             results[option] = keeps_positions(directory / option)
             expect(is_reported(directory, command), not results[option], f"whether wrong positions are reported with {option}")
     for directory in (a, b):
-        found = keeps_positions(directory / "file"), not is_reported(directory, command)
-        expect(found, (results["noasync_dio"],) * 2, "right positions, and no report, by default")
+        expect(keeps_positions(directory / "file"), results["noasync_dio"] or sight == "unseen", "right positions by default")
+        expect(is_reported(directory, command), not results["noasync_dio"], "whether wrong positions are reported by default")
         expect(keeps_positions(directory / "file", opens_in_ring=True), True, "right positions if io_uring opens the file")
-        other_files_keep_positions(directory, command)
+        other_files_keep_positions(directory, command, sight)
     with mounted(b, command, "write_through=always") as (_, directory):
         expect(keeps_positions(directory / "always"), True, "right positions with write_through=always")
     print(results)

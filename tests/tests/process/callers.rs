@@ -34,9 +34,14 @@ fn signals(scene: &Scene) -> anyhow::Result<()> {
     stage.play("callers", "a_timer_repeats_nothing", &[&pid(Server::metadata(1))?, &pid(Server::data(1))?])
 }
 
+fn sight(scene: &Scene) -> &'static str {
+    if scene.is_contained() { "unseen" } else { "seen" }
+}
+
 fn positions(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "rw")?;
-    print!("{}", stage.play_in("uring", "uring", "positions_are_right_or_reported", &[&command(&stage)?])?);
+    let arguments = [&command(&stage)?, sight(scene)];
+    print!("{}", stage.play_in("uring", "uring", "positions_are_right_or_reported", &arguments)?);
     Ok(())
 }
 
@@ -47,8 +52,7 @@ fn failed_writes(scene: &Scene) -> anyhow::Result<()> {
 
 fn budgets(scene: &Scene) -> anyhow::Result<()> {
     let stage = stage(scene, "session_timeout=10")?;
-    let sight = if scene.is_contained() { "unseen" } else { "seen" };
-    print!("{}", stage.play_in("budgets", "budgets", "all_patterns", &[&command(&stage)?, sight])?);
+    print!("{}", stage.play_in("budgets", "budgets", "all_patterns", &[&command(&stage)?, sight(scene)])?);
     Ok(())
 }
 
