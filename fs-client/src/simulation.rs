@@ -117,8 +117,6 @@ pub trait Kernel {
     }
     /// INVAL_ENTRY, with or without EXPIRE_ONLY.
     fn invalidate_entry(&self, parent: u64, name: &[u8], expire_only: bool) -> LocalFuture<Known>;
-    /// STORE without bytes.
-    fn raise_size(&self, _node: u64, _size: u64) {}
     /// A GETATTR by the mount itself, unless the node's size is `wanted`. Resolves to the size when that holds, or after
     /// `patience`.
     fn correct_size(

@@ -153,7 +153,7 @@ impl ZabFs {
             }
         };
         self.announce_permissions(request, &attr);
-        let attr = self.impose_set_size(request.pid, attr, size.is_some(), caller).await;
+        let attr = self.impose_size(request.pid, attr, size.is_some(), caller).await;
         pages.iter().for_each(|pages| pages.mtime.note_set(&attr, is_own_call));
         // The kernel would take these even if they are invalidated before it consumes the reply.
         Ok(Reply::Attributes(attr, UNCACHED))

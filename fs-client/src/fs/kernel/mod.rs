@@ -141,15 +141,6 @@ impl Kernel {
         self.notifier.get().and_then(|notifier| notifier.inval_attributes(node).ok()).unwrap_or(Known::No)
     }
 
-    /// Raises a file's size, and touches no page; never blocks. It fails only when the node or the mount is gone.
-    pub(in crate::fs) fn raise_size(&self, node: u64, size: u64) {
-        if let Some(model) = self.model.get() {
-            model.raise_size(node, size);
-        } else if let Some(notifier) = self.notifier.get() {
-            _ = notifier.store(node, size, Bytes::new());
-        }
-    }
-
     /// Has the kernel drop a name, and detach what is mounted on it. Waits for the directory's lock.
     pub(in crate::fs) async fn invalidate_entry(&self, parent: u64, name: &[u8]) -> io::Result<Known> {
         if let Some(model) = self.model.get() {

@@ -158,14 +158,6 @@ impl Inode {
         self.expires.set(Duration::ZERO);
     }
 
-    /// Zeroes these bytes in the pages that are cached.
-    pub(super) fn zero(&self, bytes: Range<u64>) {
-        for (number, page) in self.pages.borrow().iter() {
-            let within = |offset: u64| offset.saturating_sub(number * PAGE).min(PAGE) as usize;
-            page.borrow_mut()[within(bytes.start)..within(bytes.end)].fill(0);
-        }
-    }
-
     /// `invalidate_inode_pages2_range`: waits for a page that is being read.
     pub(super) async fn drop_pages(&self, bytes: Range<u64>) {
         let is_meant = |page: u64| page * PAGE < bytes.end && bytes.start < (page + 1) * PAGE;
@@ -535,14 +527,6 @@ impl simulation::Kernel for Notifier {
 
     fn retrieve(&self, node: u64, range: Range<u64>) -> bytes::Bytes {
         self.0.inode(node).map(|inode| inode.retrieve(range)).unwrap_or_default()
-    }
-
-    fn raise_size(&self, node: u64, size: u64) {
-        if let Some(inode) = self.0.inode(node).filter(|inode| inode.stat.get().size < size) {
-            self.0.invalidate_attributes(node);
-            inode.stat.update(|stat| Stat { size, ..stat });
-            self.0.notified(Known::Yes, || format!("raise the size of {node} to {size}"));
-        }
     }
 
     fn correct_size(

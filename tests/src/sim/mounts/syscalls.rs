@@ -279,9 +279,8 @@ impl Kernel {
         if caller.uid != 0 && caller.uid != inode.stat.get().uid {
             return Err(Errno::EPERM);
         }
-        let is_truncation = change.size.is_some();
         inode.truncation.set(change.size);
-        if is_truncation {
+        if change.size.is_some() {
             self.preempt(caller).await;
         }
         let reply = self.request(caller, inode.node, Operation::SetAttr(change)).await;
@@ -289,15 +288,6 @@ impl Kernel {
         let Reply::Attributes(attr, valid) = reply? else { return Err(EPROTO) };
         // Only a new size drops pages here.
         inode.stat.update(|stat| Stat { mtime: attr.mtime, ..stat });
-        let added = inode.stat.get().size..attr.size;
-        if !added.is_empty() && !is_truncation && self.scheduler.is_overloaded.get() {
-            // `truncate_pagecache_range`, since 2026. The model leaves that of a truncation out (KERNEL.md, "What remains").
-            self.set_attributes(inode, attr.into(), valid, None);
-            self.starve(caller).await;
-            inode.zero(added);
-            self.scheduler.await_page(caller, inode.drop_pages(0..u64::MAX)).await;
-            return Ok(());
-        }
         self.take_attributes(caller, inode, (attr.into(), valid), None).await;
         Ok(())
     }

@@ -67,13 +67,12 @@ impl ZabFs {
         {
             Box::pin(self.outwait_rivals(attr.inode, rivals)).await;
         }
-        // With a limit, because this very caller may hold the lock that proves an unseen one.
-        let outwait_extenders = async || {
-            if may_wait && !callers::is_own(request.pid) {
-                _ = timeout(PROOF_TIMEOUT, self.outwait_extenders(request.node)).await;
-            }
-        };
-        outwait_extenders().await;
+        let is_mappable = |node: Rc<FilePages>| node.mappers.get() > 0;
+        let awaits_extenders =
+            may_wait && !callers::is_own(request.pid) && self.pages.find(attr.inode).is_some_and(is_mappable);
+        if awaits_extenders {
+            self.outwait_extenders(request.node).await;
+        }
         let is_correction = self.is_correcting_size(request);
         if is_correction && let overtaken @ [_, ..] = &self.overtaken_by(&attr)[..] {
             // Not for those that wait for a page: its fill may be waiting for this.
@@ -112,8 +111,10 @@ impl ZabFs {
                     agreed => break agreed,
                 }
             };
-            // Later ones find the size in place.
-            outwait_extenders().await;
+            if awaits_extenders {
+                // Later ones find the size in place.
+                self.outwait_extenders(request.node).await;
+            }
             let latest = agreed.unwrap_or(attr);
             match Box::pin(self.hand_over(request.pid, &node, &latest)).await {
                 Handover::Leave => return Ok(latest),

@@ -8,6 +8,9 @@
 //! | GETATTR | its [rivals](crate::core::padding::Answers::rivals); a LOOKUP cannot, so its size is discarded |
 //! | one that forces a size | those with a smaller one, if the file is open for reading |
 //! | OPEN for reading | those that were overtaken before |
+//!
+//! Since 2026, a caller that raises the size with SETATTR or FALLOCATE afterwards drops the pages that it has added. So in any
+//! file, whoever may map it for writing waits for such a caller: at OPEN, in `stat`, and with a lock.
 
 use super::FilePages;
 use crate::core::padding::{Sizing, Untaken};
@@ -57,13 +60,11 @@ impl ZabFs {
         let _ = timeout(PROOF_TIMEOUT, self.outwait_unseen(&node, rivals)).await;
     }
 
-    /// Returns when no earlier caller will drop pages that it has added, or the file cannot be reached.
+    /// Returns when no earlier caller will drop pages that it has added, or an unseen one has yet to show that.
     pub(in crate::fs) async fn outwait_extenders(self: &Rc<Self>, id: u64) {
         let extenders: Vec<_> = self.known_sizes().answers.extenders(id).collect();
         if !extenders.is_empty() {
-            let node = self.pages.get(self.inode(id));
-            Box::pin(self.outwait_seen(&node, &extenders)).await;
-            Box::pin(self.outwait_unseen(&node, &extenders)).await;
+            Box::pin(self.outwait_rivals(self.inode(id), &extenders)).await;
         }
     }
 

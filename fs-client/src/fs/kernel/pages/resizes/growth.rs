@@ -9,7 +9,6 @@ use crate::core::padding::{Extent, Sizing};
 use crate::fs::ZabFs;
 use crate::fuse::{Interrupt, Operation, RequestHeader};
 use crate::simulation::{Race, note_race};
-use crate::special;
 use protocol::{Attr, FileKind};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -25,6 +24,8 @@ pub(in crate::fs) struct Growth<'a> {
     thread: u32,
     sizing: Cell<Sizing>,
     is_append: bool,
+    /// Its caller drops the pages that it adds to the file.
+    drops_added: bool,
 }
 
 impl ZabFs {
@@ -50,7 +51,9 @@ impl ZabFs {
         let is_append =
             matches!(operation, Operation::Write(write) if write.flags as i32 & libc::O_APPEND != 0);
         let (end, thread) = (offset.saturating_add(length), request.pid);
-        let growth = Growth { fs: self, node, end, thread, sizing: Cell::new(Sizing::Raises), is_append };
+        let (sizing, drops_added) =
+            (Cell::new(Sizing::Raises), matches!(operation, Operation::Fallocate { .. }));
+        let growth = Growth { fs: self, node, end, thread, sizing, is_append, drops_added };
         growth.note();
         Some(growth)
     }
@@ -83,6 +86,7 @@ impl ZabFs {
             thread,
             sizing: Cell::new(Sizing::Sets),
             is_append: false,
+            drops_added: true,
         };
         let node = self.pages.get(attr.inode);
         // A truncation has been admitted.
@@ -118,37 +122,6 @@ impl ZabFs {
         self.sizes().note_size(id, attr.size);
         growth.end = attr.size;
         growth.drop_padding(caller).await;
-        attr
-    }
-
-    /// [`impose_size`](Self::impose_size) for a SETATTR.
-    ///
-    /// Since 2026 its caller raises the size, and then drops the pages between the old size and the new one, even if a mapping has
-    /// stored into them meanwhile. So the mount raises the size first, and the caller finds nothing to drop.
-    ///
-    /// The same step of the kernel erases what a mapping has stored behind the old end, and nothing else can during a truncation. If
-    /// that page is cached, the caller therefore remains an *extender*, for which users of mappings wait.
-    pub(in crate::fs) async fn impose_set_size(
-        self: &Rc<Self>,
-        thread: u32,
-        attr: Attr,
-        is_truncation: bool,
-        caller: &Interrupt,
-    ) -> Attr {
-        let id = self.node_id(attr.inode);
-        let attr = self.impose_size(thread, attr, is_truncation, caller).await;
-        if attr.kind != FileKind::File || caller.is_abandoned() || !self.falls_short(id, attr.size) {
-            return attr;
-        }
-        let node = self.pages.get(attr.inode);
-        // The mount does not know a view's padding.
-        let is_padded = node.padding().below(attr.size).is_some() || special::is_local(id);
-        if is_truncation && is_padded && node.mappers.get() > 0 {
-            let thread = if self.kernel.callers().sees_threads(thread) { thread } else { 0 };
-            self.sizes().answers.note_extension(thread, id);
-        } else {
-            self.kernel.raise_size(id, attr.size);
-        }
         attr
     }
 
@@ -247,7 +220,12 @@ impl Drop for Growth<'_> {
         let is_corrected = || self.fs.bounds(self.node).is_some_and(|given| given.size_max < self.end);
         note_race(Race::CorrectionDuringGrowth, is_corrected);
         self.note();
+        let extends = self.drops_added && self.fs.falls_short(self.node, self.end);
         self.fs.note_answer(self.thread, (self.node, self.end), self.sizing.get());
+        if extends {
+            let thread = if self.fs.kernel.callers().sees_threads(self.thread) { self.thread } else { 0 };
+            self.fs.sizes().answers.note_extension(thread, self.node);
+        }
         let inode = self.fs.inode(self.node);
         if self.fs.is_unseen_user(self.thread, inode)
             && let Some(node) = self.fs.pages.find(inode).filter(|node| node.is_guarded())

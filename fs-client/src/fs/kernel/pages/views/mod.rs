@@ -42,6 +42,10 @@ impl ZabFs {
                 caller.clone(),
             ))
         };
+        let impose = async |node, attr: &mut Attr, is_truncation| {
+            attr.size =
+                Box::pin(self.impose_size(pid, as_node(node, *attr), is_truncation, &caller)).await.size;
+        };
         if let Operation::Write(write) = &operation
             && !write.from_cache
             && self.handles.file(write.handle).is_ok_and(|file| file.saves_position.get())
@@ -83,8 +87,7 @@ impl ZabFs {
                 }
                 let mut reply = self.pages.get(InodeId(id)).resize(run(operation)).await?;
                 if let Reply::Attributes(attr, _) = &mut reply {
-                    let imposing = self.impose_set_size(pid, as_node(id, *attr), size.is_some(), &caller);
-                    attr.size = Box::pin(imposing).await.size;
+                    impose(id, attr, size.is_some()).await;
                 }
                 reply
             }
@@ -113,9 +116,7 @@ impl ZabFs {
                     self.sizes().creations.note_found_in(entry.node, id);
                     match (is_lookup, is_link) {
                         (true, _) => self.offer_entry(pid, id, &Entry { attr, ..*entry }),
-                        (_, true) => {
-                            entry.attr.size = Box::pin(self.impose_size(pid, attr, false, &caller)).await.size
-                        }
+                        (_, true) => impose(entry.node, &mut entry.attr, false).await,
                         _ => self.note_creation(request, &attr),
                     }
                 }
