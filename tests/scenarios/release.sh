@@ -60,11 +60,10 @@ echo repaired > tests/repaired
 release 1 ''
 commit
 release 1 ooooooooo --table
-release 0 popoooooo systemd
+release 0 pppoooooo systemd
 ran 1
-release 0 pppoopooo kubernetes
 release 0 ppppppppp
-ran 4
+ran 5
 [ "$(passed_tests_file)" = "$earlier" ]
 release 0 ppppppppp
 ran 0
