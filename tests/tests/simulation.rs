@@ -246,10 +246,10 @@ fn search(kind: &Kind, first: u64, situation: &str, has_it: impl Fn(&Counts) -> 
 fn mounts_that_meet_rare_races_keep_every_promise() {
     for (race, first) in [
         (Race::CorrectionDuringGrowth, 0),
-        (Race::DisjointInlineWrite, 5),
-        (Race::FillDuringResize, 5),
-        (Race::ReaderBlockedWithoutFill, 1),
-        (Race::LookupAfterLastRetry, 3),
+        (Race::DisjointInlineWrite, 1),
+        (Race::FillDuringResize, 6),
+        (Race::ReaderBlockedWithoutFill, 5),
+        (Race::LookupAfterLastRetry, 1),
     ] {
         search(&OVERLOADED, first, &format!("{race:?}"), |counts| counts.races.contains(&race));
     }
@@ -259,11 +259,11 @@ fn mounts_that_meet_rare_races_keep_every_promise() {
 #[test]
 fn races_of_starved_callers_break_no_invariant() {
     for (race, invariant, first) in [
-        (Race::CallerOutlastsGracePeriod, "MappingsKeepTheirBytes", 41),
+        (Race::CallerOutlastsGracePeriod, "MappingsKeepTheirBytes", 0),
         (Race::OutgrownUnseenStat, "MappingsKeepTheirBytes", 0),
-        (Race::RivalInView, "MappingsKeepTheirBytes", 0),
+        (Race::RivalInView, "MappingsKeepTheirBytes", 1),
         (Race::ReadYieldsAgain, "ReadsEndWithTheFile", 49),
-        (Race::ModeBesideUntakenSize, "AccessFollowsModes", 6),
+        (Race::ModeBesideUntakenSize, "AccessFollowsModes", 1),
     ] {
         let has_both = |counts: &Counts| counts.races.contains(&race) && is_at_stake(counts, invariant);
         search(&OVERLOADED, first, &format!("{race:?} and {invariant}"), has_both);
