@@ -218,6 +218,7 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
     // Not earlier: a load keeps copies of the files that are open when it starts.
     let lock = fs::File::create(mounts[0].join(".zabfs/locks/kept"))?;
     wait_for_new_processes(&new, 0, 8)?;
+    // Their gateway is a ninth process.
     let mut others = OtherClients::start(scene, &old, &binary)?;
     others.wait_for_progress()?;
     let mut replace = |cluster: &Cluster, server| {
@@ -232,16 +233,16 @@ fn from_release(scene: &Scene) -> anyhow::Result<()> {
     [Server::data(1), followers[0], followers[1], leader]
         .into_iter()
         .try_for_each(|server| replace(&new, server))?;
-    wait_for_new_processes(&new, 4, 8)?;
+    wait_for_new_processes(&new, 4, 9)?;
     // Until the upgrade is finished, a server can go back.
     [leader, Server::data(1)].into_iter().try_for_each(|server| replace(&old, server))?;
-    wait_for_new_processes(&new, 2, 8)?;
+    wait_for_new_processes(&new, 2, 9)?;
     // A new mount among old servers.
     verify_files(&scene.mount(&new, "early")?, FILES)?;
     new.umount(&scene.dir().join("early"))?;
     let remaining = [leader, Server::data(1), Server::data(2), Server::data(3)];
     remaining.into_iter().try_for_each(|server| replace(&new, server))?;
-    wait_for_new_processes(&new, 6, 8)?;
+    wait_for_new_processes(&new, 6, 9)?;
     wait_until("the upgrade to be finished", LIMIT, || {
         run(&new, "upgrade finish").map_err(|error| format!("{error:#}"))
     })?;
