@@ -82,13 +82,13 @@ def read_to_the_end(path, flags=os.O_RDONLY):
     return b"".join(parts)
 
 
-def other_files_keep_positions(directory, command, sight):
+def other_files_keep_positions(directory, command, with_special):
     """If io_uring opens them."""
     root, wanted = directory.parent, (directory / "file").read_bytes()
     expect(read_to_the_end(directory / "file", os.O_RDWR | os.O_APPEND) == wanted, True, "a file for appending")
     zabfs(command, "snapshot", "create", f"/{directory.name}", root.name).check_returncode()
     expect(read_to_the_end(directory / ".snap" / root.name / "file") == wanted, True, "a snapshot's file")
-    if sight == "seen":  # LIMITS.md
+    if with_special:
         expect(read_to_the_end(root / ".zabfs/status").count(b"  sync: "), 1, "a special file")
     with open(named_lock(directory, "view"), "r+") as lock:
         inside = root / ".zabfs/fenced/view" / lock.read().strip() / directory.name
@@ -106,7 +106,8 @@ def positions_are_right_or_reported(a, b, command, sight):
         expect(keeps_positions(directory / "file"), results["noasync_dio"] or sight == "unseen", "right positions by default")
         expect(is_reported(directory, command), not results["noasync_dio"], "whether wrong positions are reported by default")
         expect(keeps_positions(directory / "file", opens_in_ring=True), True, "right positions if io_uring opens the file")
-        other_files_keep_positions(directory, command, sight)
+        # Only a kernel that loses positions misreads special files for unseen callers (LIMITS.md).
+        other_files_keep_positions(directory, command, with_special=sight == "seen" or results["noasync_dio"])
     with mounted(b, command, "write_through=always") as (_, directory):
         expect(keeps_positions(directory / "always"), True, "right positions with write_through=always")
     print(results)
