@@ -132,17 +132,23 @@ fn planned(plan: &Plan) -> Vec<Test> {
             variant,
         })
     };
-    let long = shutdown::TESTS
-        .iter()
-        .chain(alerts::LONG_TESTS)
-        .chain(gateways::LONG_TESTS)
-        .chain(cold::LONG_TESTS)
-        .chain(outages::LONG_TESTS)
-        .chain(released::LONG_TESTS)
-        .chain(kubernetes::LONG_TESTS)
-        .chain(kernels::LONG_TESTS)
-        .filter(|_| plan.size != Size::Ci);
-    rows().chain(long).flat_map(in_modes).collect()
+    rows().chain(long_rows().filter(|_| plan.size != Size::Ci)).flat_map(in_modes).collect()
+}
+
+/// The tests that only `--long` runs.
+fn long_rows() -> impl Iterator<Item = &'static Row> {
+    [
+        shutdown::TESTS,
+        alerts::LONG_TESTS,
+        gateways::LONG_TESTS,
+        cold::LONG_TESTS,
+        outages::LONG_TESTS,
+        released::LONG_TESTS,
+        kubernetes::LONG_TESTS,
+        kernels::LONG_TESTS,
+    ]
+    .into_iter()
+    .flatten()
 }
 
 fn rows() -> impl Iterator<Item = &'static Row> {

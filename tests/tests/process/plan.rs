@@ -67,7 +67,7 @@ fn schedule(_: &Scene) -> anyhow::Result<()> {
         overrides.split("test(#").skip(1).filter_map(|rest| rest.split('*').next()).collect();
     ensure!(!prefixes.is_empty(), "the schedule has no filter of the form test(#PREFIX*)");
     for prefix in prefixes {
-        let mut rows = crate::rows().chain(crate::kubernetes::LONG_TESTS).chain(crate::kernels::LONG_TESTS);
+        let mut rows = crate::rows().chain(crate::long_rows());
         ensure!(rows.any(|(name, ..)| name.starts_with(prefix)), "no test starts with {prefix}");
     }
     Ok(())
