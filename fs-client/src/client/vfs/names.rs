@@ -307,6 +307,15 @@ impl<'a> Call<'a> {
                         // Renaming a file to itself needs no permission. With permission the leader decides, because another client
                         // may have made this very rename between the two lookups.
                         Err(_) if target.is_some_and(|target| target.inode == source.inode) => return Ok(()),
+                        // A walk from a handle has not met the directories above it, and their errors come first.
+                        Err(errno) if from.0 != to.0 => {
+                            if let (Ok(old), Ok(new)) =
+                                (self.with_ancestry(&old).await, self.with_ancestry(&new).await)
+                            {
+                                check_rename((&old, &source), (&new, target.as_ref()), mode)?;
+                            }
+                            return Err(errno);
+                        }
                         allowed => allowed?,
                     };
                     let (expects_target, removal) =
@@ -330,6 +339,11 @@ impl<'a> Call<'a> {
             })
             .await
         })
+    }
+
+    /// `parent` with all directories above it.
+    async fn with_ancestry(self, parent: &Parent<Node>) -> Result<Parent<Node>, Errno> {
+        Ok(Parent { directory: self.ancestry(parent.directory.node().inode).await?, ..parent.clone() })
     }
 
     async fn may_rename(

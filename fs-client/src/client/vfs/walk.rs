@@ -174,30 +174,36 @@ impl Call<'_> {
         start: InodeId,
         walk: impl AsyncFn(&mut Walker<'_>, Ancestry<Node>) -> Result<T, Errno>,
     ) -> Result<T, Errno> {
-        let root = self.vfs.root;
-        let ancestry = |below: &[InodeId]| {
-            let mut ancestry = Ancestry::root(Node::bare(root));
-            below.iter().rev().for_each(|inode| ancestry.push(Node::bare(*inode)));
-            ancestry
-        };
-        let mut below = if start == root { Vec::new() } else { vec![start] };
-        let mut walker =
-            Walker { call: self, orphan: below.first().copied(), needs_parents: false, settles: true };
-        let result = walk(&mut walker, ancestry(&below)).await;
+        let orphan = Some(start).filter(|start| *start != self.vfs.root);
+        let mut walker = Walker { call: self, orphan, needs_parents: false, settles: true };
+        let result = walk(&mut walker, self.below_root(orphan.as_slice())).await;
         if !walker.needs_parents {
             return result;
         }
-        while let Some(&inode) = below.last() {
-            match self.vfs.engine.namespace.parent(inode).await? {
-                parent if parent == root => break,
+        walker.orphan = None;
+        walk(&mut walker, self.ancestry(start).await?).await
+    }
+
+    /// A directory with all those above it.
+    pub(super) async fn ancestry(self, mut directory: InodeId) -> Result<Ancestry<Node>, Errno> {
+        let mut upwards = Vec::new();
+        while directory != self.vfs.root {
+            match directory {
                 // The directory was moved out of the root.
                 InodeId::ROOT => return Err(Errno::ENOENT),
-                _ if below.len() >= DEPTH_MAX => return Err(Errno::ELOOP),
-                parent => below.push(parent),
+                _ if upwards.len() >= DEPTH_MAX => return Err(Errno::ELOOP),
+                _ => upwards.push(directory),
             }
+            directory = self.vfs.engine.namespace.parent(directory).await?;
         }
-        walker.orphan = None;
-        walk(&mut walker, ancestry(&below)).await
+        Ok(self.below_root(&upwards))
+    }
+
+    /// The ancestry of the first of `upwards`, the last of which is taken for an entry of the root.
+    fn below_root(self, upwards: &[InodeId]) -> Ancestry<Node> {
+        let mut ancestry = Ancestry::root(Node::bare(self.vfs.root));
+        upwards.iter().rev().for_each(|inode| ancestry.push(Node::bare(*inode)));
+        ancestry
     }
 
     pub(super) async fn resolve(self, path: &[u8], link: LastLink) -> Result<Attr, Errno> {

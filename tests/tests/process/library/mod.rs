@@ -34,6 +34,7 @@ pub(crate) const TESTS: &[Row] = &[
     ),
     ("library::random_calls_of_several_users_give_the_results_of_ext4", (120, 1800), beside_ext4::compare),
     ("library::no_change_lands_after_another_client_has_revoked_its_right", (90, 90), revocation::race),
+    ("library::a_rename_knows_the_directories_above_a_handle", (60, 60), nested_renames),
     ("library::tasks_share_a_file_and_drop_their_futures", (90, 90), tasks),
     ("library::a_lost_lock_fences_its_file_and_no_path_leaves_the_root", (90, 90), fences),
     ("library::the_commands_copy_trees_and_lose_nothing_on_bad_input", (120, 120), commands::run),
@@ -277,6 +278,26 @@ fn tasks(scene: &Scene) -> anyhow::Result<()> {
         ensure!(waiting.await.is_err());
         ensure!(file.read_at(0, 1).await.is_err_and(|error| error.kind() == ErrorKind::NotConnected));
         Ok(())
+    })
+}
+
+/// Linux refuses these renames before it checks kinds and permissions.
+fn nested_renames(scene: &Scene) -> anyhow::Result<()> {
+    let cluster = scene.cluster()?;
+    let (runtime, client) = connect(scene, &cluster, "/")?;
+    runtime.block_on(async {
+        client.create_dir_all("a/b").await?;
+        client.write("a/b/file", "").await?;
+        for credentials in [Credentials::new(0, 0), Credentials::new(1000, 1000)] {
+            let root = client.with_credentials(credentials);
+            let below = root.open_dir("a/b").await?;
+            let into_itself = errno(root.rename_with("a", &below, "new", Rename::Replace).await);
+            let over_ancestor = errno(below.rename_with("file", &root, "a", Rename::Replace).await);
+            let exchanged = errno(below.rename_with("file", &root, "a", Rename::Exchange).await);
+            let errors = [into_itself, over_ancestor, exchanged];
+            ensure!(errors == [libc::EINVAL, libc::ENOTEMPTY, libc::EINVAL].map(Some), "{errors:?}");
+        }
+        Ok(client.close().await?)
     })
 }
 
