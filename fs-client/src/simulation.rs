@@ -95,8 +95,8 @@ pub enum Race {
     OutgrownUnseenStat,
     /// In a fenced view, a call that forces a size waits for a starved caller with a smaller one.
     RivalInView,
-    /// A correction is discarded, because a caller with a smaller size still waits for a page.
-    CorrectionBesideBlockedCaller,
+    /// A size is discarded, because a write through the page cache ends beyond it.
+    SizeBesideCachedWrite,
     /// A `read` that has yielded its turn to an unseen caller has to yield it again.
     ReadYieldsAgain,
     /// In a fenced view, an untaken size has the kernel discard an attempt to put a new mode in place.

@@ -250,6 +250,7 @@ fn mounts_that_meet_rare_races_keep_every_promise() {
         (Race::FillDuringResize, 6),
         (Race::ReaderBlockedWithoutFill, 5),
         (Race::LookupAfterLastRetry, 1),
+        (Race::LateRetryMeetsTwin, 1),
     ] {
         search(&OVERLOADED, first, &format!("{race:?}"), |counts| counts.races.contains(&race));
     }
@@ -263,6 +264,7 @@ fn races_of_starved_callers_break_no_invariant() {
         (Race::OutgrownUnseenStat, "MappingsKeepTheirBytes", 0),
         (Race::RivalInView, "MappingsKeepTheirBytes", 1),
         (Race::ReadYieldsAgain, "ReadsEndWithTheFile", 49),
+        (Race::SizeBesideCachedWrite, "ReadsEndWithTheFile", 1),
         (Race::ModeBesideUntakenSize, "AccessFollowsModes", 1),
     ] {
         let has_both = |counts: &Counts| counts.races.contains(&race) && is_at_stake(counts, invariant);
@@ -292,24 +294,6 @@ fn starved_threads_uncover_nothing_stale() {
 #[test]
 fn an_unreadable_write_that_was_never_acknowledged_is_undone() {
     search(&CONTENTS, 1, "a reinstatement", |counts| counts.reinstatements > 0);
-}
-
-/// Pinned for [`Race::CorrectionBesideBlockedCaller`], which no known seed has.
-#[test]
-fn cached_writes_show_no_zeros() {
-    assert_exercised(&OVERLOADED.live(9_100_157).counts, |name| name == "ReadsEndWithTheFile");
-}
-
-/// No known seed has [`Race::LateRetryMeetsTwin`], so this demands only that a lost name is at stake.
-#[test]
-fn a_rename_beside_a_lost_name_carries_no_stale_one() {
-    let has_it = |counts: &Counts| is_at_stake(counts, "RenamesCarryNoStaleName");
-    search(
-        &Kind { simulated_ms: CONTENTS.simulated_ms, ..PLAIN },
-        500_017,
-        "a rename beside a lost name",
-        has_it,
-    );
 }
 
 #[test]

@@ -102,7 +102,8 @@ impl World {
                 self.demand_revoked_timeouts()?;
             }
         }
-        self.demand_current_permissions()
+        self.demand_current_permissions()?;
+        self.demand_late_retries()
     }
 
     pub(crate) fn heal(&mut self) {

@@ -1,6 +1,6 @@
 //! Workers on all mounts claim jobs by renaming them, in a cluster that has healed.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -68,6 +68,57 @@ impl World {
         self.run_until(until)?;
         self.wait_for_idle_mounts()
     }
+
+    /// A job that another mount has claimed can be opened, although the expiry of its old name and the kernel's retry are held up.
+    pub(crate) fn demand_late_retries(&mut self) -> Result<(), String> {
+        let ids = self.mount_ids();
+        let Some(&opener) = ids[1..].iter().find(|id| !self.host(**id).is_library) else { return Ok(()) };
+        let directory = format!("late-jobs-{}", self.time);
+        let [source, target] = ["new", "taken"].map(|state| path(&directory, state, 0));
+        let (cached, opened) = (source.clone(), target.clone());
+        self.run_program(ids[0], async move |process| post(process, &directory, 0..1).await)?;
+        self.run_program(opener, async move |process @ Process { kernel, caller, .. }| {
+            // The first look recalls the creator's leases.
+            kernel.stat(*caller, &cached).await?;
+            process.sleep(STALL_MS).await;
+            kernel.stat(*caller, &cached).await?;
+            let directory = kernel.directory(*caller, &cached.directory, false).await?;
+            kernel.scheduler.starved_directory.set(Some(directory.inode.node));
+            Ok(())
+        })?;
+        self.run_program(ids[0], async move |Process { kernel, caller, .. }| {
+            kernel.rename(*caller, &source, &target).await?;
+            kernel.fsync_directory(*caller, &target.directory).await
+        })?;
+        self.run_program(opener, async move |process| {
+            let result = open_beside_a_lock(process, &opened).await;
+            process.kernel.scheduler.starved_directory.set(None);
+            result
+        })?;
+        self.wait_for_idle_mounts()
+    }
+}
+
+/// Another thread takes the directory's lock right after the first lookup.
+async fn open_beside_a_lock(process: &Process, path: &Path) -> Result<(), Errno> {
+    let Process { kernel, caller, .. } = process;
+    let directory = kernel.directory(*caller, &path.directory, false).await?.inode.clone();
+    let is_over = Cell::new(false);
+    let opening = async {
+        let file = kernel.open(*caller, path, libc::O_RDONLY).await;
+        is_over.set(true);
+        file
+    };
+    let holding = async {
+        while !is_over.get() && !directory.children.borrow().contains_key(&path.name) {
+            process.sleep(1).await;
+        }
+        let _lock = directory.lock.write().await;
+        process.sleep(STALL_MS).await;
+    };
+    let (file, ()) = tokio::join!(biased; opening, holding);
+    kernel.close(*caller, file?).await;
+    Ok(())
 }
 
 async fn post(

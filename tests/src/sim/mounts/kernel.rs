@@ -481,6 +481,9 @@ impl Kernel {
 
     /// `fuse_reverse_inval_entry`
     async fn invalidate_entry(&self, parent: u64, name: &str, expire_only: bool) -> Known {
+        while self.scheduler.starved_directory.get() == Some(parent) {
+            self.executor.sleep(100).await;
+        }
         let Some(parent) = self.inode(parent) else { return Known::No };
         let _lock = parent.lock.write().await;
         let Some(dentry) = parent.children.borrow().get(name).cloned() else { return Known::No };

@@ -52,6 +52,8 @@ pub(super) struct Scheduler {
     pub(super) searched: RefCell<BTreeSet<u64>>,
     /// For how many milliseconds a thread stalls when it is next given a timeout for a node.
     pub(super) borrowers: RefCell<BTreeMap<(u32, u64), (Stall, u64)>>,
+    /// The daemon's threads that drop or expire names in this directory get no processor.
+    pub(super) starved_directory: Cell<Option<u64>>,
     /// Threads that map no file.
     pub(super) senders: RefCell<BTreeSet<u32>>,
 }

@@ -77,7 +77,6 @@ impl ZabFs {
         if is_correction && let overtaken @ [_, ..] = &self.overtaken_by(&attr)[..] {
             // Not for those that wait for a page: its fill may be waiting for this.
             Box::pin(self.outwait_visible(&self.pages.get(attr.inode), overtaken)).await;
-            note_race(Race::CorrectionBesideBlockedCaller, || !self.overtaken_by(&attr).is_empty());
         }
         let is_unproven = attr.kind == FileKind::File
             && !self.has_size(request.node, attr.size)

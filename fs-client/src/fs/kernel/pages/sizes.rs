@@ -7,6 +7,7 @@ use crate::fs::{ROOT_NODE, ZabFs};
 use crate::fuse::notify::Known;
 use crate::fuse::{Entry, Operation, Reply, RequestHeader};
 use crate::os;
+use crate::simulation::{Race, note_race};
 use protocol::{Attr, FileKind, InodeId};
 use std::cell::{Ref, RefMut};
 use std::rc::Rc;
@@ -152,9 +153,10 @@ impl ZabFs {
         // A correction may have found a larger size since these attributes were fetched.
         self.sizes().note_size(node, attr.size);
         // Its zeros might come after a writer has raised the size above them.
-        let is_outrun = self.untaken_end(node) > attr.size
-            || self.pages.find(attr.inode).is_some_and(|pages| pages.is_written_beyond(attr.size));
+        let is_written = self.pages.find(attr.inode).is_some_and(|pages| pages.is_written_beyond(attr.size));
+        let is_outrun = self.untaken_end(node) > attr.size || is_written;
         let is_unseen = self.is_unseen_user(thread, attr.inode);
+        note_race(Race::SizeBesideCachedWrite, || is_written && !is_unseen && self.is_guarded(attr.inode));
         if is_unseen || is_outrun && self.is_guarded(attr.inode) {
             self.kernel.invalidate_attributes(node);
         } else {
