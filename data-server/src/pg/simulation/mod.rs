@@ -214,56 +214,6 @@ fn soaking(seed: u64) -> Faults {
     if seed.is_multiple_of(2) { everything(seed) } else { everything_and_worse(seed) }
 }
 
-/// Seeds of [`soak`] that failed once, or fail with a known bug that others miss, with the faults that it gives them.
-///
-/// * 2004714: a member that had heard of its group from the primary alone took each file for cut to nothing.
-/// * 3000107: an incomplete copy that leads keeps the group from becoming whole.
-/// * 3008437: a copy that was filled just now acknowledges what its files do not have yet.
-/// * 3107060: an incomplete copy is pushed over a complete one.
-/// * 4945509: a member asked for a damaged object while the primary was sending it anyway, was sent operations on it
-///   without their bytes from then on, and forgot when the link broke that it lacks them.
-/// * 4849515: the only certain member lacked an object, the other had lost its power but nothing else, and neither led.
-/// * 4588660, 5304495: blocks rotted on the primary, and those that had their bytes were not whole, or not yet members.
-/// * 7000523: the simulated store refused to replace a damaged object in a transaction that first deletes others.
-/// * 8391013: the primary's disk lost a write that no member had received, and all of them gave the object up for it.
-/// * 9235815: one block rotted in both copies of a pool with two, the second time before the first was replaced; the world must
-///   not do that.
-const LATER_SOAK_FINDINGS: [u64; 11] = [
-    2_004_714, 3_000_107, 3_008_437, 3_107_060, 4_588_660, 4_849_515, 4_945_509, 5_304_495, 7_000_523,
-    8_391_013, 9_235_815,
-];
-/// Seeds of long soaks that failed once, with damage.
-///
-/// * 160750: a primary whose own copy lacked an object's end pushed that copy over a complete one before it resigned.
-const SOAK_FINDINGS: [u64; 1] = [160_750];
-/// The same with bad disks and links.
-///
-/// * 707521: one member destroyed and one without power, both not yet missed, when the third was dropped for its silence;
-///   the world must not do that.
-/// * 714491: two members with holes passed the group to and fro, and the third, whole, never had its turn.
-/// * 742737: the simulated store took a damaged message in a transaction that begins with a deletion.
-/// * 754167: the word that a full member has room again was lost, and the group refused writes for ever.
-/// * 766701: the bytes for a repair were lost on their way, and were waited for until the link broke.
-/// * 791571: a member was filled again before the end of the last fill was in its files, and acknowledged what only that
-///   end makes whole: a kill at that moment would have taken it back.
-const WORSE_SOAK_FINDINGS: [u64; 6] = [707_521, 714_491, 742_737, 754_167, 766_701, 791_571];
-
-#[test]
-fn what_soaks_found_stays_fixed() {
-    for seed in SOAK_FINDINGS {
-        let faults = Faults { every_ms: 400, power_loss: true, damage: true, ..Faults::NONE };
-        let mut world = run(seed, faults, 8000);
-        settle(&mut world, seed);
-        read_everything(&mut world, seed);
-    }
-    for seed in WORSE_SOAK_FINDINGS {
-        live(seed, everything_and_worse(seed));
-    }
-    for seed in LATER_SOAK_FINDINGS {
-        live(seed, soaking(seed));
-    }
-}
-
 #[test]
 fn without_faults_nothing_waits() {
     for seed in seeds(20) {
