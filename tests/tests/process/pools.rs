@@ -156,6 +156,8 @@ fn lost(scene: &Scene) -> anyhow::Result<()> {
     // A mount stops if it had staged such a file.
     programs::run(Command::new(programs::zabfs_binary()?).arg("resume").arg(&mnt), HEAL_LIMIT)?.success()?;
     fs::remove_dir_all(&inside)?;
+    fs::write(mnt.join("afterwards"), bytes(0, FILE_BYTES))?;
+    rustix::fs::syncfs(fs::File::open(&mnt)?).context("a sync after the loss was reported")?;
     wait_until("the pool to be empty", HEAL_LIMIT, || {
         order(&cluster, "remove one").map(drop).map_err(|error| format!("{error:#}"))
     })?;
