@@ -322,6 +322,23 @@ fn a_restore_never_forms_a_second_quorum() {
 }
 
 #[test]
+fn a_follower_that_does_not_know_the_restored_machine_forms_no_second_quorum() {
+    let (simulation, backup) = (Simulation::cluster(1), Source::File(BACKUP.into()));
+    simulation.must(1, &simulation.join(&["/srv/a"], &[Role::Data]));
+    simulation.settle();
+    simulation.back_up(0);
+    simulation.copy((0, BACKUP), (1, BACKUP));
+    simulation.must(0, &Command::Follow { host: None, force: true });
+    simulation.must(1, &restore(backup.clone(), &[], false));
+    for source in [Source::Survivor, backup] {
+        simulation.fails(0, &restore(source, &[], false), Refused, "--follow HOST");
+    }
+    simulation.must(0, &Command::Follow { host: Some("n2".parse().unwrap()), force: false });
+    simulation.settle();
+    assert_eq!(simulation.world.borrow().machine(0).unwrap().following, None);
+}
+
+#[test]
 fn a_restore_that_an_older_release_has_begun_is_finished() {
     let (simulation, command) = (Simulation::cluster(1), restore(Source::File(BACKUP.into()), &[], true));
     simulation.back_up(0);

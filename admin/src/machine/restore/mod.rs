@@ -142,6 +142,12 @@ impl Restore {
         self.seen = certificates::newest_mark(facts)?;
         if matches!(self.stage, Stage::Prepare) {
             self.admit(&Running::around(facts, machine.metadata.as_ref())?, machine.metadata.as_ref())?;
+            // That restore may have succeeded at an address which this machine does not know.
+            ensure!(
+                machine.following != Some(Following::Waiting),
+                "this machine waits for a restore on another one. If that has begun, name it with 'zabfs machine restore --follow \
+                 HOST'. Otherwise first run 'zabfs machine restore --cancel'"
+            );
         }
         Ok(())
     }
