@@ -114,8 +114,11 @@ pub(super) fn until_empty(facts: &Facts, id: DataServerId, is_late: bool) -> Pla
 fn until_no_fragments(facts: &Facts, id: DataServerId, is_late: bool) -> Plan {
     let cold = facts.cluster().cold_status()?;
     let Some(&held) = cold.holders.get(&id) else {
-        let is_in = facts.cluster().leader()?.data_server(id.0).is_some_and(|server| server.in_cluster);
-        ensure!(cold.pools.is_empty() || !is_in, "data server {id} was taken in again");
+        // The map is newer than the status, which a restore may have undone.
+        let map = facts.cluster().map()?;
+        let is_in = map.data_servers.get(&id).is_some_and(|server| server.reweight > 0);
+        let has_groups = map.pgs.values().any(|group| group.in_sync_member(id).is_some());
+        ensure!(!has_groups && (cold.pools.is_empty() || !is_in), "data server {id} was taken in again");
         return Ok(());
     };
     let uncounted = stripes::uncounted(cold);

@@ -109,6 +109,25 @@ fn invariants_hold_among_random_commands_and_faults() {
 }
 
 #[test]
+fn a_restore_at_any_step_of_a_drain_leaves_no_false_success() {
+    let (base, drain) =
+        (Simulation::cluster(4), Command::Drain { server: DataServerId(2), timeout: Some(MINUTE) });
+    base.back_up(0);
+    base.must(3, &drain);
+    let mut last = None;
+    for step in 0.. {
+        let simulation = base.fork(Flaws::default());
+        simulation.interlude.replace(Some((step, Box::new(restore_backup))));
+        let result = simulation.attempt(3, &drain, Mode::Apply, None).result;
+        if simulation.interlude.take().is_some() {
+            break;
+        }
+        last = result;
+    }
+    assert!(last.is_some_and(|last| last.is_err_and(|error| error.to_string().contains("taken in again"))));
+}
+
+#[test]
 fn a_rotation_that_waits_locks_nobody_out() {
     let [.., rotations] = run_seeds(Rotations::Patient, number("SEEDS", 48).div_ceil(8));
     assert_ne!(rotations, 0);
