@@ -3,6 +3,7 @@
 import ctypes
 import mmap
 import os
+from contextlib import contextmanager
 
 from scenario import expect, main, named_lock, outcome
 
@@ -53,9 +54,21 @@ def every_shared_mapping_works(a, b):
                 expect(found[0], byte, f"{name} with the flags {flags:#o}")
 
 
+@contextmanager
+def view_of(directory):
+    with open(named_lock(directory, directory.name), "r+") as lock:
+        yield directory.parent / ".zabfs/fenced" / directory.name / lock.read().strip() / directory.name
+
+
+def a_view_refuses_shared_mappings(a, _):
+    (a / "data.mdb").write_bytes(b".")
+    with view_of(a) as view:
+        for flags, access in ((os.O_RDONLY, mmap.ACCESS_READ), (os.O_RDWR, mmap.ACCESS_WRITE)):
+            expect(outcome(first_byte, view / "data.mdb", flags, access), "ENODEV", "MAP_SHARED")
+
+
 def another_mount_waits_for_stores_in_a_view(a, b, state):
-    with open(named_lock(a, a.name), "r+") as lock:
-        view = a.parent / ".zabfs/fenced" / a.name / lock.read().strip() / a.name
+    with view_of(a) as view:
         another_mount_waits_for_stores(view, b, state, a.parent)
 
 
@@ -67,6 +80,7 @@ def another_mount_waits_for_stores(a, b, state, root=None):
         fd = os.open(a / "data.mdb", os.O_RDWR)
         length, access = ctypes.c_size_t(size), mmap.PROT_READ | mmap.PROT_WRITE
         pages = ctypes.c_void_p(LIBC.mmap(None, length, access, mmap.MAP_SHARED, fd, ctypes.c_long(0)))
+        expect(pages.value == ctypes.c_void_p(-1).value, False, f"mmap fails with error {ctypes.get_errno()}")
         os.close(fd)
         ctypes.memset(pages, 0, size)
         (b / "data.mdb").stat()

@@ -29,7 +29,6 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(900);
 const WITH_DEFAULTS: &[&str] = &[
     "old_kernels read_only_mappings_always_work",
     "old_kernels another_mount_waits_for_stores unmapped",
-    "old_kernels another_mount_waits_for_stores_in_a_view unmapped",
     "caching cached_names_and_attributes_follow_every_change",
     "caching a_file_opened_under_a_lease_survives_its_removal",
     "caching two_mounts_remove_each_others_cached_names",
@@ -141,14 +140,17 @@ impl Drop for Lab {
 }
 
 fn mounts(lab: &Lab) -> anyhow::Result<()> {
-    let for_mappings = if lab.kernel == "6.1" { "write_through=always" } else { "rw" };
+    let (for_mappings, in_a_view) = match lab.kernel {
+        "6.1" => ("write_through=always", "old_kernels a_view_refuses_shared_mappings"),
+        _ => ("rw", "old_kernels another_mount_waits_for_stores_in_a_view unmapped"),
+    };
     for mode in ["strict", "full"] {
         lab.mount(mode, &format!("cache={mode}"))?;
         lab.mount(&format!("{mode}-mapping"), &format!("cache={mode},{for_mappings}"))?;
         lab.mount(&format!("{mode}-always"), &format!("cache={mode},write_through=always"))?;
     }
     for [a, b] in [["strict", "full"], ["full", "strict"]] {
-        WITH_DEFAULTS.iter().try_for_each(|scenario| lab.play([a, b], scenario))?;
+        WITH_DEFAULTS.iter().chain([&in_a_view]).try_for_each(|scenario| lab.play([a, b], scenario))?;
         let mapping = [a, b].map(|mode| format!("{mode}-mapping"));
         WITH_MAPPINGS.iter().try_for_each(|scenario| lab.play([&mapping[0], &mapping[1]], scenario))?;
         let always = [a, b].map(|mode| format!("{mode}-always"));
