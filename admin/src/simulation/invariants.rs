@@ -152,11 +152,14 @@ impl World {
             }
             Command::RotateAuthority { without, .. } => {
                 let stored = Trust::from_pem(&self.ensemble().authority().unwrap().certificate).unwrap();
+                // A revoked server, as of a machine whose `leave` was interrupted, must get no new certificate.
+                let mut awaited = Vec::from_iter(self.servers().cloned());
+                awaited.retain(|server| {
+                    !without.contains(&server.duty.host) && !self.ensemble().is_revoked(&server.holder.name)
+                });
                 let is_current =
                     |server| self.trust_of(server).is_some_and(|(_, state)| state == stored.goal());
-                stored.oldest() > 0
-                    && !stored.is_rotating()
-                    && self.servers().filter(|server| !without.contains(&server.duty.host)).all(is_current)
+                stored.oldest() > 0 && !stored.is_rotating() && awaited.iter().all(is_current)
             }
             Command::Follow { .. } => {
                 following.is_none()
