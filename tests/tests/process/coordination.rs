@@ -54,7 +54,9 @@ fn failover(scene: &Scene) -> anyhow::Result<()> {
 
 fn frozen(scene: &Scene) -> anyhow::Result<()> {
     let cluster = cluster(scene)?;
-    let options = Some("session_timeout=2".to_owned());
+    // A writer's last bytes may be deferred when it freezes, and their loss would stop it for the next round.
+    let rescue = scene.dir().join("rescue");
+    let options = Some(format!("session_timeout=2,errors=continue,rescue_dir={}", rescue.display()));
     cluster.mount(&MountCall { options, ..MountCall::at(&scene.scratch("brief")?) })?;
     finish(start(scene, &cluster, &["frozen_holders"])?)
 }
