@@ -157,7 +157,10 @@ fn lost(scene: &Scene) -> anyhow::Result<()> {
     programs::run(Command::new(programs::zabfs_binary()?).arg("resume").arg(&mnt), HEAL_LIMIT)?.success()?;
     fs::remove_dir_all(&inside)?;
     fs::write(mnt.join("afterwards"), bytes(0, FILE_BYTES))?;
-    rustix::fs::syncfs(fs::File::open(&mnt)?).context("a sync after the loss was reported")?;
+    // The first reports the unsynced writes of all lost groups, unless the directory's `fsync` has.
+    let root = fs::File::open(&mnt)?;
+    let syncs = [(); 2].map(|()| rustix::fs::syncfs(&root));
+    ensure!(matches!(syncs, [Ok(()) | Err(rustix::io::Errno::IO), Ok(())]), "two syncs gave {syncs:?}");
     wait_until("the pool to be empty", HEAL_LIMIT, || {
         order(&cluster, "remove one").map(drop).map_err(|error| format!("{error:#}"))
     })?;
