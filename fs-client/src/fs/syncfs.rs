@@ -70,10 +70,10 @@ impl ZabFs {
 
     /// SYNCFS of a thread.
     pub(super) async fn sync_for_kernel(self: &Rc<Self>, request: RequestHeader) -> Answer {
-        self.sync_in_time().await?;
+        let synced = self.sync_in_time().await;
         let losses = self.engine.files.losses();
         if self.state.reported.kernel.get() == losses {
-            return Ok(Reply::Done);
+            return synced.map(|()| Reply::Done);
         }
         // sync(2) returns no error, so it must not use one up.
         if self.settled_intent(request).await != Intent::SyncAll {
