@@ -5,11 +5,12 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::ensure;
-use cluster_tests::harness::{Options, Settings};
+use cluster_tests::harness::{Options, Settings, wait_until};
 use cluster_tests::programs::{self, workspace, zabfs_binary};
 
 use super::{FIFTH, LIMIT, settings};
 use crate::Row;
+use crate::maintenance::zabfs;
 use crate::scene::Scene;
 
 pub(crate) const TESTS: &[Row] = &[
@@ -22,6 +23,13 @@ fn interface(scene: &Scene) -> anyhow::Result<()> {
     let cluster = scene.cluster_with(&Options { data: 4, settings, ..Options::default() })?;
     // As in the recorded cluster. The mounts' type depends on it.
     cluster.configure("fuseblk", "off")?;
+    // This key is null until a server has counted its rows.
+    wait_until("the rows to be counted", LIMIT, || {
+        let status = zabfs(&cluster, &["status", "--json"], LIMIT)?.success()?;
+        let status: serde_json::Value = serde_json::from_str(&status)?;
+        ensure!(status["state_sizes"][0]["used_bytes"].is_u64(), "{}", status["state_sizes"]);
+        Ok(())
+    })?;
     let mut describe = Command::new(workspace().join("tests/released/interface/describe"));
     let today =
         programs::run(describe.arg(zabfs_binary()?).arg(cluster.layout().dir()), 4 * LIMIT)?.success()?;
