@@ -215,6 +215,8 @@ fn rotten_and_needed(scene: &Scene) -> anyhow::Result<()> {
     let filler = fs::File::create(mnt.join("filler"))?;
     while first_segment.exists() {
         filler.write_all_at(&[7; 16_000], 0)?;
+        // With `cache=full`, overwrites would merge before they reach the log.
+        filler.sync_data()?;
     }
     // Not the first and the last, which may share a page with what a server reads to start.
     let_state_rot(&cluster, &mnt, 10..FILES - 10)?;
