@@ -152,7 +152,7 @@ impl World {
             }
             Command::RotateAuthority { without, .. } => {
                 let stored = Trust::from_pem(&self.ensemble().authority().unwrap().certificate).unwrap();
-                // A revoked server, as of a machine whose `leave` was interrupted, must get no new certificate.
+                // A rotation passes a revoked server by, such as one that an interrupted `leave` has left running.
                 let mut awaited = Vec::from_iter(self.servers().cloned());
                 awaited.retain(|server| {
                     !without.contains(&server.duty.host) && !self.ensemble().is_revoked(&server.holder.name)
